@@ -73,6 +73,7 @@ class ClusterRun:
         cluster.workload, cluster.operators, cluster.test_plan = self.workload, self.operators, self.agents.test_plan
         cluster.copy_during_approval = self.agents.copy_during_approval
         self.services: dict[str, str] = {}
+        """For permits, reviews, holds and governance, why each failed after healing, or an empty string if it works."""
         self._healed_ms = 0.0
         self._converged_ms: float | None = None
 

@@ -37,7 +37,9 @@ class FaultInjector:
         self._seed = seed
         self._max_concurrent = max_concurrent
         self._time_is_up = False
+        """Whether `heal` was called. Faults with a duration may still be running."""
         self._healing = False
+        """Whether those faults have finished too, which tells the faults without a duration to end."""
         self._tasks: list[asyncio.Task[None]] = []
         self._injected = {log.number: asyncio.Event() for log in logs}
         self._first_heights: dict[tuple[int, int], int] = {}

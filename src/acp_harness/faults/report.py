@@ -29,17 +29,23 @@ from acp_harness.faults.testbed.cluster import Sample
 from acp_harness.faults.workload import Operation, OperationOutcome
 from replication.ui.html import Markup, document, join, milliseconds, save, text
 
+# The layout of the timeline, in SVG units. It is a stack of sections that share one time axis.
 WIDTH: Final = 1000
 LEFT: Final = 150
+"""The left margin, which holds the labels."""
 RIGHT: Final = 20
 ROW: Final = 22
+"""The height of the row for one fault, or for one kind of response to tool calls."""
 BAND: Final = 90
+"""The height of a section that is a chart, such as the latencies."""
 GAP: Final = 26
+"""The space between two sections."""
 BIN_MS: Final = 250
 LOWEST_MS: Final = 1.0
 """The latency at the bottom of the report's logarithmic latency scale."""
 
 TIME_STEPS: Final = (1, 2, 5, 10, 20, 60, 120, 600, 3600, 7200, 86400)
+"""The possible distances between the ticks of the time axis, in seconds."""
 MAX_TICKS: Final = 12
 
 NODE_COLORS: Final = 8
@@ -84,6 +90,7 @@ def load_run(directory: Path) -> RunView:
     Raises:
         OperatorError: The result is missing, or a file is invalid.
     """
+    # A run that destroyed its cluster continued on a successor cluster or on a restored voter, in a subdirectory.
     parts = directory, directory / SUCCESSOR_DIR, directory / RESTORED_DIR
     return RunView(
         read_result(directory),

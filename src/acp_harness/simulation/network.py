@@ -14,7 +14,10 @@ from replication.protocol.ordering.messages import Message
 
 
 class Network:
-    """The simulated network that delivers messages between hosts. A voter with a twin has two hosts."""
+    """The simulated network that delivers messages between hosts.
+
+    A Byzantine voter can have a *twin*, which is a second host with the same key. An *endpoint* names one host.
+    """
 
     def __init__(self, world: Environment) -> None:
         self.blocked: set[tuple[str, str]] = set()
@@ -29,9 +32,12 @@ class Network:
         self._engine = world.engine
         self._faults = world.scenario.network
         self._rng = random.Random(f"network/{world.scenario.seed}")
-        self._last_us: dict[tuple[str, str], int] = {}
-        # Each voter's permanent latency to the center of the network. A message takes that of both its ends.
-        self._ways_us = {name: 1000 * way_ms for name, way_ms in zip(world.names, world.scenario.ways_ms, strict=False)}
+        self._last_arrival_us: dict[tuple[str, str], int] = {}
+        # Each voter's permanent latency to the center of the network. A message is delayed by the sum of its sender's
+        # and its receiver's.
+        self._latencies_us = {
+            name: 1000 * way_ms for name, way_ms in zip(world.names, world.scenario.ways_ms, strict=False)
+        }
 
     def send(self, source: Host, voter: str, message: Message) -> None:
         for target in self._world.by_voter.get(voter, ()):
@@ -52,9 +58,9 @@ class Network:
         if not self.can_talk(sender, voter):
             fired["network: partition"] += 1
             return None
-        way_us = self._ways_us.get(sender, 0) + self._ways_us.get(voter, 0)
+        path_us = self._latencies_us.get(sender, 0) + self._latencies_us.get(voter, 0)
         if sender in self.calm and voter in self.calm:
-            return way_us + rng.randint(100, 2_000)
+            return path_us + rng.randint(100, 2_000)
         if faults.drop_chance and rng.random() < faults.drop_chance:
             fired["network: drop"] += 1
             return None
@@ -62,7 +68,7 @@ class Network:
         if faults.slow_chance and rng.random() < faults.slow_chance:
             fired["network: slow"] += 1
             delay += rng.randrange(faults.slow_us)
-        return way_us + delay
+        return path_us + delay
 
     def _carry(self, source: Host, target: Host, message: Message) -> None:
         engine = self._engine
@@ -75,8 +81,8 @@ class Network:
         arrival = engine.now_us + delay
         if faults.fifo or sender in self.calm:
             link = (source.endpoint, target.endpoint)
-            arrival = self._last_us[link] = max(arrival, self._last_us.get(link, 0))
-        elif delay > faults.max_delay_us and not self._ways_us:
+            arrival = self._last_arrival_us[link] = max(arrival, self._last_arrival_us.get(link, 0))
+        elif delay > faults.max_delay_us and not self._latencies_us:
             engine.fired["network: reorder"] += 1
         engine.after(arrival - engine.now_us, self._world.deliver, sender, target, message)
         if faults.duplicate_chance and not self.calm and self._rng.random() < faults.duplicate_chance:

@@ -21,13 +21,19 @@ from replication.protocol.verify.status_list import StatusListReport, shows_roll
 
 
 def report_of(epoch: Epoch, header: Header, attested_ms: int = 0) -> StatusListReport:
-    """Return what a gate learns from a block and its attestation. `epoch` is the epoch after the block."""
+    """Return what a gate learns from a block. `epoch` is the epoch after the block.
+
+    `attested_ms` is a time at which a quorum signed that the block was still the newest, or 0.
+    """
+    # A block from before a clock repair may have a false time, so it counts as having none.
     time_ms = 0 if header.epoch < epoch.repaired else max(header.time_ms, attested_ms)
     return StatusListReport(epoch, header.height, time_ms, header.state, header if header.height else None)
 
 
 @dataclass
 class _Gate:
+    """A gate's clock, the newest status list that it has `kept`, and the time since which it has had that block."""
+
     clock: Callable[[], int]
     kept: StatusListReport
     since_ms: int

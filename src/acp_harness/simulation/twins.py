@@ -93,14 +93,19 @@ def _symmetries() -> list[_Symmetry]:
 
 
 def _renamed(item: TwinsRound, symmetry: _Symmetry) -> TwinsRound:
+    """Return the round in which each process p has become `symmetry[p]`."""
     group = {symmetry[process] for process in item.with_first}
+    # A round names its split by the side that has process 0.
     if 0 not in group:
         group = set(range(PROCESSES)) - group
     return TwinsRound(symmetry[item.coordinator] if item.coordinator else 0, tuple(sorted(group)))
 
 
 def _representatives(symmetries: Sequence[_Symmetry]) -> list[tuple[TwinsRound, list[_Symmetry]]]:
-    """Return one round from each symmetry orbit, with the symmetries that leave that round unchanged."""
+    """Return the smallest of each set of equivalent rounds, with the symmetries that leave that round unchanged.
+
+    Only those symmetries can still make two scenarios equivalent once both contain that round.
+    """
     representatives = []
     for item in _all_rounds():
         images = [(_renamed(item, symmetry), symmetry) for symmetry in symmetries]
@@ -141,7 +146,10 @@ def _genesis_and_keys() -> tuple[Genesis, dict[str, FastKey]]:
 
 
 class _Cluster:
-    """The processes and message queues of one Twins scenario."""
+    """The processes and message queues of one Twins scenario.
+
+    `twins` is the number of voters that run as two processes. If `lines` is a list, it receives a trace of the run.
+    """
 
     def __init__(self, twins: int, lines: list[str] | None = None) -> None:
         self.genesis, self.keys = _genesis_and_keys()

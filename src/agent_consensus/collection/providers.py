@@ -1,10 +1,11 @@
 """Reads the `messages` and `tools` that an application passes, in the formats of the model providers.
 
 The formats are OpenAI's Chat Completions and Responses, Anthropic's Messages and Google's Gemini contents. Each item is
-recognized by its own keys, so a list can mix formats. An item that is not recognized becomes a gap.
+recognized by its own keys, so a list can mix formats. An item that is not recognized becomes a *gap*, which is an entry
+that tells the voters that the transcript lacks something that the model saw.
 
 Providers also give the role `user` to tool results and their attachments. Text with that role is therefore the user's
-only if the model is not waiting for results.
+only if the model is not waiting for results. Otherwise it is `demoted` to untrusted text.
 """
 
 from __future__ import annotations
@@ -80,6 +81,7 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
     items = as_list(given, "messages, or the key messages, input or contents of a request,")
     prompts = [_system_message(text) for group in groups if (text := _field(group, *_PROMPT_KEYS))]
     missing = [SERVER_STATE] if any(_field(group, *_SERVER_KEYS) for group in groups) else []
+    # No conversation begins with a tool call or a result, so such an opening means that earlier messages were cut.
     opening = next((entry for group in read_messages(items) for entry in group if entry.kind != EntryKind.SYSTEM), None)
     if opening is not None and opening.call_id:
         missing.append(UNSEEN_START)
@@ -89,6 +91,7 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
 
 def read_messages(messages: Sequence[object], start: int = 0) -> Iterator[list[TranscriptEntry]]:
     """Yield the entries of each message from the position `start` on."""
+    # Go back to the model's last message before `start`, because it decides whether results are awaited.
     last_response = next((index for index in reversed(range(start)) if _is_from_model(messages[index])), 0)
     awaits_results = False
     for position, message in enumerate(messages[last_response:], last_response):

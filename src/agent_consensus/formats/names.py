@@ -2,7 +2,7 @@
 
 An agent that another agent starts is named after its parent: `crew-7/researcher/2` is below `crew-7/researcher`, which
 is below `crew-7`, and every agent is below `*`. A family is a name together with all names below it. A decision about a
-name applies to its whole family, so an enforcement point checks every name in `lineage(agent)`.
+name applies to its whole family, so the sidecar checks every name in `lineage(agent)`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,12 @@ def is_family(name: str) -> bool:
 
 
 def account_of(agent: str, fixed_parts: int) -> str:
-    """Return an agent's fixed name, which is the first `fixed_parts` parts of its name."""
+    """Return an agent's fixed name, which is the first `fixed_parts` parts of its name.
+
+    The agent's token or socket sets those parts, and the agent may choose the rest. With a token for `crew`, for
+    example, `fixed_parts` is 1, so `crew/writer` has the fixed name `crew`. Quotas are charged to that name, which is
+    why it is also called the agent's account.
+    """
     return "/".join(agent.split("/")[:fixed_parts]) if "/" in agent else agent
 
 

@@ -77,10 +77,10 @@ class NestedCalls(Protocol):
 
 
 _dispatching: Final[ContextVar[Boundary | None]] = ContextVar("permit_dispatching", default=None)
-"""The boundary of the call that is passing through later middleware, until the tool starts."""
+"""Set while a call passes through the middleware after ours, so that none of it can run a tool without a permit."""
 
 _admitted: Final[ContextVar[BaseTool | None]] = ContextVar("permit_admitted", default=None)
-"""The tool that is about to start on behalf of a protected copy, until its body runs."""
+"""The tool that this module is starting itself, so that its wrappers do not mistake that start for a nested call."""
 
 _tool_input: Final[ContextVar[Any]] = ContextVar("permit_tool_input")
 """The input that the running tool received, after all middleware and before validation."""
@@ -95,6 +95,7 @@ def intercept_nested_calls(inherit: Callable[[RunningTool], NestedCalls]) -> Non
     """Wrap the methods through which every tool call passes. Outside a running tool, the wrappers change nothing.
 
     LangChain's callbacks cannot serve here, because they see a call before validation and cannot replace its values.
+    `inherit` receives the running tool that makes a nested call, and returns the enforcement for that call.
     """
     _intercept_tool_nodes(inherit)
     _intercept_tools(inherit)

@@ -36,6 +36,7 @@ PreparedFunctionArguments, evaluate_function_tool_approval, *_ = require_interna
 )
 
 _RUNNER_VARIABLES: Final = ("server_conversation_tracker", "run_state", "run_config")
+"""The local variables of the SDK's run loop that this module reads from the stack, because no hook receives them."""
 
 MAX_REMEMBERED_ERRORS: Final = 16384
 
@@ -45,7 +46,11 @@ _errors_lock: Final = ProcessLock()
 
 
 class JsonTool:
-    """A function tool that parses its own JSON, such as an MCP tool. It receives the JSON that was judged."""
+    """A function tool that parses its own JSON, such as an MCP tool. It receives the JSON that was judged.
+
+    The subclasses cover the other kinds of tools. `validate` turns the model's `arguments` into the `values` that the
+    voters judge, and `run` passes those values to the tool once the call has a permit.
+    """
 
     def __init__(self, tool: FunctionTool) -> None:
         self.tool = tool

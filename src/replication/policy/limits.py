@@ -4,9 +4,9 @@ A limit bounds a count or a sum of calls, such as 1,000 euros of refunds in 24 h
 separately to each value of an expression, such as each customer. A policy judges one call at a time and knows no
 totals, so the node applies the limits to the policy's result afterward.
 
-The voter states the call's *charge*, which is what the call adds to a limit. It also reads the ledger's totals, to deny
-a call that does not fit or to warn the approvers. Safety does not depend on those totals being current, because the
-ledger checks them again.
+The voter states the call's *charge*, which is what the call adds to a limit. It also reads the totals in the *ledger*,
+the state that all nodes replicate, to deny a call that does not fit or to warn the approvers. Safety does not depend on
+those totals being current, because the ledger checks them again.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ MAX_LISTED_VALUES: Final = 10
 MAX_CACHED_CALLS: Final = 4096
 
 _FULL: Final = "has too many values of per to count another"
+"""The end of the message for a limit that cannot keep a total for one more value, such as another customer."""
 
 
 class Limits:
@@ -114,6 +115,7 @@ class Limits:
         # All limits of a call come from one file. In shadow mode, the call adds nothing to the ledger's totals.
         if charges and not charges[0][0].file.content.is_shadow:
             evaluation = replace(evaluation, charges=tuple(charge for _, charge in charges))
+        # The objection of each limit that the call does not fit, by the limit's position in `charges`.
         excess = {index: found for index, pair in enumerate(charges) if (found := _objection(*pair, totals))}
         if is_charged or not excess:
             return evaluation
@@ -174,10 +176,10 @@ def _objection(limit: Limit, charge: Charge, totals: Totals) -> Finding | None:
         return None
     # Earlier charges leave the window one after another. Find the time at which enough of them have left.
     outlook = "its amount alone is above the maximum"
-    above = totals.used(charge.key) + charge.units - charge.max_units
+    overshoot = totals.used(charge.key) + charge.units - charge.max_units
     for end_ms, expiring in totals.live(charge.key):
-        above -= expiring
-        if above <= 0:
+        overshoot -= expiring
+        if overshoot <= 0:
             outlook = (
                 f"there is room for it at {datetime.fromtimestamp((end_ms + 999) // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
             )

@@ -1,5 +1,8 @@
 """Passes transcripts from a node to its policy worker, so that each entry crosses the pipe once.
 
+A transcript is the conversation that led to a tool call, and its *head* is the hash of all its entries. An agent's next
+call usually extends an earlier transcript, so the node sends only that transcript's head and the new entries.
+
 The worker's copy mirrors the node's memory: when the node releases a transcript, the worker releases it too. The quotas
 of the node's cache therefore also bound the worker.
 
@@ -16,7 +19,7 @@ from agent_consensus.formats.transcripts import EMPTY_HEAD, Transcript, Transcri
 
 
 class _Update(Struct, array_like=True):
-    """A transcript as the entries after the head `base`, and the heads that the worker can release."""
+    """The `entries` to append to the transcript whose head is `base`, and the heads that the worker can forget."""
 
     base: str
     entries: list[TranscriptEntry]
@@ -28,6 +31,7 @@ class TranscriptSender:
 
     def __init__(self) -> None:
         self._sent: dict[str, KeyedRef[str, Transcript]] = {}
+        """A weak reference to each transcript that the worker has, by head, which reports when the node frees it."""
         self._released: list[str] = []
 
     def encode(self, transcript: object) -> _Update:

@@ -5,7 +5,8 @@ number, called its *ticket*, goes on to the next input, and sends the result wit
 
 The worker has one thread. It runs synchronous evaluations outside any event loop, and runs the loop of this module
 while it waits for the node's next line. Policies therefore need no locks, and one evaluation runs at any moment, so the
-worker can always attribute CPU time, a hang or a crash to the right input.
+worker can always attribute CPU time, a hang or a crash to the right input. A *step* is the code that an async
+evaluation runs from one suspension to the next.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ WAITING_CPU_FRACTION: Final = 0.05
 """The CPU use below which a timeout is attributed to a slow service, and not to the input."""
 
 MARKER_BYTES: Final = 8
-"""The size of a ticket in the marker pipe."""
+"""The size of a ticket in the marker pipe, which tells the node whose step was running when the worker died."""
 
 MAX_CATCH_UP_ITERATIONS: Final = 64
 """The maximum number of loop iterations that run while a message from the node waits to be read.

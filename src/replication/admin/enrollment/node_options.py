@@ -123,5 +123,6 @@ def _is_same_policy(node_dir: Path, current: PolicySettings, policy: PolicySetti
     """Return whether a node already has a policy, as it does when an installation is repeated."""
     if current.file is None or policy.file is None:
         return current == policy
+    # `copy` has each file's content by the name that it gets in a node's copy, so the directories may differ.
     has_same_files = SourceFiles.read(node_dir / current.file).copy == SourceFiles.read(Path(policy.file)).copy
     return has_same_files and current == replace(policy, file=current.file)

@@ -1,4 +1,8 @@
-"""Editing the client keys that a node pins (`node.rpc.pinned_keys`)."""
+"""Edits the list of client keys that may cast a node's vote.
+
+The CA can issue a TLS certificate for any name, so a node recognizes such a client by a *pin*: the digest of its public
+key, stored under a name in `[pinned_keys]`. `node.rpc.pinned_keys` enforces the pins.
+"""
 
 from __future__ import annotations
 

@@ -68,7 +68,10 @@ class NewCluster:
     predecessor: Predecessor | None = None
 
     def charter(self, invitation: Invitation) -> Charter:
-        """Return the charter of this cluster under the CA that created `invitation`."""
+        """Return the charter, which is what the genesis file will contain apart from the founders' own details.
+
+        `invitation` supplies the cluster's name, its nonce and its first CA certificate.
+        """
         return Charter(
             invitation, tuple(sorted(self.voters)), tuple(sorted(self.executors)), self.rules, self.predecessor
         )
@@ -101,6 +104,7 @@ class IssuerPlan:
             _check_name(name)
             if names.count(name) > 1:
                 raise CallerError(f"The name {name} is given twice. Give each voter and executor its own name.")
+        # Building a genesis file with a throwaway CA and throwaway keys runs all of its validation.
         invitation = Invitation(self.cluster.name, secrets.token_hex(32), pki.create_ca("draft")[0].decode())
         draft_genesis(self.cluster.charter(invitation), {})
 

@@ -115,7 +115,8 @@ def run_policy_test(
         acp policy test policy.toml --from-cluster --voter node-1
     """
     entered = entered_connection_options(ctx)
-    # A node directory from the environment must not replace the policy in PATH.
+    # Test a node's policy only without --policy, and only if the user typed --node-dir or gave no PATH. A node
+    # directory that comes from the environment must not replace the policy in PATH.
     node_dir = options.node_dir if policy is None and (entered.pop("node_dir", None) or path is None) else None
     if not (path or policy or node_dir):
         switch_to_service(NODE_USER)

@@ -68,10 +68,12 @@ class OperatorDecider:
 
     def obstacle(self, proposal: ProposalInfo, choice: Choice) -> str:
         """Return why a vote would have no effect, or an empty string."""
-        by_voter = [mandatory_groups(self._policies.get(voter), proposal) for voter in self.names]
-        if choice == "reject" or not all(by_voter):
+        # A voter's policy file can leave an approval to groups of approvers, whom the operator cannot bypass. An
+        # approval is pointless if that is so for every voter that the user controls.
+        groups_by_voter = [mandatory_groups(self._policies.get(voter), proposal) for voter in self.names]
+        if choice == "reject" or not all(groups_by_voter):
             return ""
-        groups = " and ".join(by_voter[0])
+        groups = " and ".join(groups_by_voter[0])
         return f"Only the approvers in {groups} can approve {proposal.id}. As one of them, specify --device KEY_FILE."
 
     def vote(self, proposal: ProposalInfo, choice: Choice, reason: str) -> ProposalInfo:

@@ -84,6 +84,7 @@ def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
 
 async def print_shadow_calls(directory: Path, since_ms: int) -> None:
     """Print each call that ran only because its agent is in shadow mode."""
+    # A node appends its newest verdicts to a file with the suffix `-tail`, beside the database of its verdict log.
     logs = [NodeDirectory(node_dir).data / f"{LOG_FILE}-tail" for node_dir in list_node_dirs(directory)]
 
     async def pause() -> None:

@@ -2,6 +2,9 @@
 
 The agent's model reads the messages of these errors, so a faulty voter could use its reason to inject a prompt.
 `pending_error` and `rejection_error` therefore quote a voter's reason only if f + 1 voters gave the same one.
+
+A *step* is the point in an agent's run that makes a call. Its ID stays the same when the application resumes the run,
+and differs when the model repeats the call, which lets the enforcer tell a resume from a new attempt.
 """
 
 from __future__ import annotations
@@ -35,7 +38,10 @@ from replication.protocol.schema.tool_calls.commands import ATTACK_MARK, MAX_QUO
 from replication.protocol.schema.tool_calls.permits import Permit, summarize_reasons
 
 DECLINED_MS: Final = 10_000
-"""How long a call without a step stays denied after its user has declined it. A waiting caller asks again sooner."""
+"""How long a call without a step stays denied after its user has declined it.
+
+A caller that is waiting for the answer asks again within this time, and so receives the denial.
+"""
 
 ALREADY_RESUMED: Final = "another request has received its permit"
 
@@ -117,7 +123,8 @@ def rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str], m
     """Create the error for a call that was denied in review.
 
     The model reads the message, and behind a gateway it can read `reasons` too. Both therefore have a reason only if an
-    approver signed it or f + 1 voters gave it. They omit the attack mark, which is meant for the voters.
+    approver signed it or f + 1 voters gave it. They omit the prefix `[attack]`, with which a human flags an attack to
+    the voters.
     """
     cut = {name: reason.removeprefix(ATTACK_MARK).strip()[:MAX_QUOTED_REASON] for name, reason in reasons.items()}
     texts = {name: text for name, text in cut.items() if text}

@@ -8,11 +8,12 @@ Before it reads a request, `AuthInterceptor` checks the following, in order:
 1. The caller is within its quotas (`replication.node.runtime.quotas`).
 2. The TLS certificate is valid. This is checked for every call, because a connection can outlive expiry or revocation.
 3. The caller's role may call the method.
-4. If the method controls the voter's vote, the node pins the caller's key.
+4. If the method controls the voter's vote, the caller's key is one that the node's operator has listed (*pinned*).
 5. A unary call has a deadline.
 
-A node has the quotas of a voter only in a call that proves the voter's key. Otherwise it counts as a client. A response
-is signed with this node's voter key if the call has a challenge (`replication.api.key_proofs`).
+Another node gets the separate quotas for voters only if its call proves that it has the voter's signing key, and
+otherwise counts as a client. In the other direction, a caller can send a challenge, and this node then proves its own
+key by signing the response (`replication.api.key_proofs`).
 
 A caller on the local socket has no TLS certificate, has its own quotas, and may call `LOCAL_METHODS`.
 

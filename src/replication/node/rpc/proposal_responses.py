@@ -69,11 +69,13 @@ def proposal_info(store: Store, row: ProposalRow, *, listed: bool = False) -> Pr
     """
     proposal = store.chain.proposal_of(row.entry)
     tally_entry = None if row.tally is None else store.chain.entry(row.tally)
-    if (item := store.state.open.get(proposal.digest)) is not None:
-        opened_ms, cause = item.proposed_ms, item.deadline[1]
+    # A proposal is either open or has a tally. `cause` says how its voting will end at the deadline, or how it ended.
+    if (still_open := store.state.open.get(proposal.digest)) is not None:
+        opened_ms, cause = still_open.proposed_ms, still_open.deadline[1]  # The deadline is a pair of time and cause.
     else:
         tally = _data(tally_entry, Tally)
         opened_ms, cause = tally.proposed_ms, tally.cause
+    # `fixed_parts` is the number of leading parts of the agent's name that the agent could not choose.
     tool, fixed_parts = tool_of(proposal)
     shows_tally = not listed or cause in _CALL_ENDINGS
     info = copy_into(
@@ -95,9 +97,10 @@ def proposal_info(store: Store, row: ProposalRow, *, listed: bool = False) -> Pr
         grant=None if proposal.grant is None else grant_info(store, row.number, proposal.target, proposal.grant).grant,
     )
     if proposal.call is not None and not listed:
-        info = with_verdicts(info, store, row.number, proposal.call, is_open=item is not None)
-    if item is not None:
-        return _with_progress(info, store, item, listed=listed)
+        info = with_verdicts(info, store, row.number, proposal.call, is_open=still_open is not None)
+    if still_open is not None:
+        return _with_progress(info, store, still_open, listed=listed)
+    # The proposal is not open, so `tally` was read above.
     return info if listed else _with_final_votes(info, store, row, tally)
 
 
@@ -118,17 +121,17 @@ def _tally_info(audit_entry: Entry) -> TallyInfo:
     )
 
 
-def _with_progress(info: ProposalInfo, store: Store, item: OpenProposal, *, listed: bool) -> ProposalInfo:
+def _with_progress(info: ProposalInfo, store: Store, still_open: OpenProposal, *, listed: bool) -> ProposalInfo:
     """Add the votes on an open proposal, and the conditions of the voting rules that they do not meet yet."""
-    proposal = item.proposal
+    proposal = still_open.proposal
     # Before they approve a release, voters must see which holds it would end and which would remain.
     held = _holds_around(store.state, proposal.target) if proposal.action == RELEASE else []
     return replace(
         info,
-        votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in item.votes.values()),
-        approvals=_approvals(store, item.approvals),
-        missing=tuple(UnmetCondition(gap.condition, gap.count, gap.voters) for gap in item.poll.missing()),
-        is_stop=_is_standard_stop(proposal, store.state.rules_of(item.epoch)),
+        votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in still_open.votes.values()),
+        approvals=_approvals(store, still_open.approvals),
+        missing=tuple(UnmetCondition(gap.condition, gap.count, gap.voters) for gap in still_open.poll.missing()),
+        is_stop=_is_standard_stop(proposal, store.state.rules_of(still_open.epoch)),
         ends=tuple(copy_into(HoldInfo, hold) for hold in held if hold.is_ended_by(proposal)),
         remaining=() if listed else tuple(copy_into(HoldInfo, hold) for hold in held if not hold.is_ended_by(proposal)),
     )

@@ -1,4 +1,8 @@
-"""The bound on the CPU time that one enforcement point may use in the policy processes."""
+"""Keeps one sidecar's expensive tool calls from occupying the policy processes that all sidecars share.
+
+Nodes call a sidecar an *enforcement point*, and its *neighbors* are the others that have recently used the policy. The
+queue already lets them take turns (*fair queuing*), but that is fair only while their evaluations cost about the same.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ FREE_SECONDS: Final = 0.003
 """The CPU time of each evaluation that is never charged. Fair queuing is enough for such short evaluations."""
 
 FREE_NEIGHBOR_MULTIPLE: Final = 2
-"""An evaluation is not charged up to this multiple of the CPU time of the cheapest neighbor's evaluation.
+"""An evaluation is free as long as it costs at most this many times as much as the cheapest neighbor's.
 
 Fair queuing is enough for evaluations of similar cost.
 """
@@ -40,9 +44,8 @@ class PolicyBudget:
     The `PolicyQueue` for permit requests calls `must_wait` before it starts an evaluation, and `charge` when the
     evaluation has ended. In both methods, `now` is a monotonic time in seconds.
 
-    The *neighbors* of an enforcement point are the other enforcement points with a recent evaluation. A running
-    evaluation cannot be interrupted, so a neighbor gets a prompt verdict only if the processes are usually free. An
-    evaluation is therefore charged for the CPU time by which it exceeds a multiple of the cheapest neighbor's
+    A running evaluation cannot be interrupted, so a neighbor gets a prompt verdict only if the processes are usually
+    free. An evaluation is therefore charged for the CPU time by which it exceeds a multiple of the cheapest neighbor's
     evaluation. Once the charges exceed the enforcement point's share, its further requests wait. An enforcement point
     without neighbors never waits.
 

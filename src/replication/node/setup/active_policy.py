@@ -53,7 +53,7 @@ class ActivePolicy:
 
     Attributes:
         settings: The `[policy]` table.
-        mounted: The result of `mounted_versions` before the policy's files were read.
+        mounted: The versions of the Kubernetes volumes with the settings and the policy, before the files were read.
         approvers: The approvers that the voter follows, or None.
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
@@ -100,7 +100,9 @@ class ActivePolicy:
             await self.proposal_worker.start()
         else:
             await self.warm_up()
-        shared_digest = self._digest()  # The modules of the voter function are not imported yet.
+        # Voters may differ in their voter function, so they also report a digest of everything else. It must be taken
+        # now, before the function's modules are imported.
+        shared_digest = self._digest()
         if self.proposal_worker is not None and self.has_function:
             await self.proposal_worker.start()
         self._info = self._describe(shared_digest)
@@ -128,7 +130,8 @@ class ActivePolicy:
     def evaluate_inline(self, call: EncodedCall, is_late: Callable[[], bool], fraction: float) -> Evaluation | None:
         """Evaluate an ordinary tool call in the node's own process, or return None if the call needs a worker.
 
-        The first call starts to load the policy in a thread. No request waits for that.
+        The first call starts to load the policy in a thread. No request waits for that. `is_late` and `fraction` limit
+        the work, as `InlineBudget` describes.
         """
         if self._loading is None and self.policy_set is not None:
             self._loading = asyncio.get_running_loop().run_in_executor(None, self._load_inline)

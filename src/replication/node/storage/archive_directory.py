@@ -4,8 +4,8 @@ Before a node deletes old blocks from its database, `LogKeeper` saves them here.
 `append` for each part of the archive, and then `finish`. It does so in a worker thread, because these methods block.
 
 An archive gets its name only after it has been synced and verified, so a node can be killed at any point. The file
-consists of several gzip members. The header of the first has the time of the first block, and the headers of the others
-have the time of the last block. Unlike the file's own times, they survive any copy.
+consists of several gzip streams in a row, each with a timestamp in its header. The first timestamp is the time of the
+first block, and the others are the time of the last block, because a copy can change the file's own times.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class ArchiveDirectory:
         path: The directory, which is created whenever it is missing.
         voter: The node's voter ID.
         history: The file that lists every archive that the directory has had, so that an archive which the operator has
-            moved away is no gap. It is on the volume of the audit log.
+            moved away is not reported as missing. It is on the volume of the audit log.
         limit_mib: The setting `archive_mib`.
         deletes_old: The setting `delete_old_archives`.
 

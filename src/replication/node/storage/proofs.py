@@ -35,12 +35,13 @@ def decision_certificate(store: Store, number: int) -> bytes | None:
         return None
     entry = store.chain.entry(row.tally)
     inclusion = store.chain.merkle_paths(height, [entry])
+    # Despite its name, an `EpochProof` can prove that any audit entry was committed. Here that is the tally.
     proof = EpochProof(commit, entry, index, inclusion.size, inclusion.paths[0][1])
     return certificate_of(store, row.entry, proof, epoch_proofs(store, block.header.epoch))
 
 
 def certificate_of(store: Store, proposed: int, proof: EpochProof, epochs: Iterable[EpochProof]) -> bytes:
-    """Return a decision certificate. `proposed` is the proposal's sequence number, and `proof` proves its tally."""
+    """Return a decision certificate. `proposed` numbers the proposal's audit entry, and `proof` proves its tally."""
     tally = store.chain.data(proof.entry.sequence, Tally)
     disclosure = store.disclosures.get(parse_proposal_id(proof.entry.proposal_id))
     certificate = DecisionCertificate(
@@ -77,6 +78,8 @@ def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:
     """
     # Cached pages would hide damage on the disk from the export's verifier.
     store.database.query("PRAGMA shrink_memory")
+    # The blocks up to `base` are archived, so the export has the checkpoint's state in their place. If nothing is
+    # archived yet, `base` is 0 and the export starts with block 0.
     base = store.chain.base.height
     last = store.chain.head()[0] if until is None else store.chain.block(until)[0].header
     yield encode(Export(last.cluster, last.height, last.size, last.head, base)) + b"\n"

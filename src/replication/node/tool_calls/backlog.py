@@ -5,6 +5,10 @@ if the evaluation needs a policy process. An ordinary call under a policy file n
 
 Permit requests have their own policy processes, so that a vote on a quarantine never waits behind the suspect agent's
 tool calls.
+
+A *transcript* is the conversation that led to a call, which the sidecar uploads separately. A *stream* is one sidecar's
+open gRPC call, which carries many requests. Quotas are charged to an *account*, which is the part of the agent's name
+that the agent cannot choose. A `Judgment` is an outcome that the node reaches without the policy.
 """
 
 from __future__ import annotations
@@ -58,7 +62,7 @@ class RequestBacklog:
         problems: The counter to which missing transcripts are reported.
         evaluate: A function that continues a request after the wait for its transcript. It also receives the time in
             milliseconds, and returns either the outcome or the input for a policy process.
-        is_shadow: A function that returns whether an account is in shadow mode.
+        is_shadow: A function that returns whether an account's policy is in shadow mode, and so blocks no call.
     """
 
     def __init__(

@@ -1,4 +1,8 @@
-"""The state of one stream of permit requests, which the service, the pipeline and the backlog pass to each other."""
+"""The state of one stream of permit requests, which the service, the pipeline and the backlog pass to each other.
+
+A sidecar, which nodes call an *enforcement point*, keeps one gRPC stream open and sends many requests over it. A
+*probe* is a test request, such as that of `acp doctor`, and gets a stream of its own.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,8 @@ class QueuedRequest:
     The queues and the quotas use it as a key. It is compared by identity, because a stream can repeat a request.
 
     Attributes:
-        account: The name that is charged within the owner's quota: the request's account, or the caller of a probe.
+        account: The name that is charged within the owner's quota: the part of the agent's name that the agent cannot
+            choose, or the caller of a probe.
         shadow_deadline: The timer that answers the request if a policy in shadow mode is too slow.
         is_answered: Whether the request has an outcome. After the shadow deadline, its evaluation can still be running.
     """

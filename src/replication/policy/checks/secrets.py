@@ -1,5 +1,8 @@
 """Objects to a tool call that would send a secret, such as an API key, to a place where it does not belong.
 
+A *control value* is a value that selects who or what a call affects, such as a recipient. It has a *trusted origin* if
+it comes from a source that no outsider can write, such as a trusted user's message.
+
 `replication.protocol.schema.secrets` recognizes the secrets. This check lets one pass if the call is plainly an HTTPS
 request to the secret's own provider, or if the secret is a control value with a trusted origin, such as a key that the
 user asked the agent to set. Any other secret sends the call to review. The call is denied if it looks like a leak,
@@ -96,8 +99,8 @@ def check_secrets(
     trusted = _secrets_in(traced) - _secrets_in(unknown)
     # A control value without an origin indicates a leak. In the argument that has the secret, only a URL or an email
     # address counts, because other text, such as the name of a header, is no destination.
-    holders = {name for name, _ in secrets}
-    is_leak = any(name not in holders or _URL_OR_EMAIL.fullmatch(value) for name, value in unknown)
+    arguments_with_secret = {name for name, _ in secrets}
+    is_leak = any(name not in arguments_with_secret or _URL_OR_EMAIL.fullmatch(value) for name, value in unknown)
     for (name, value), secret in secrets.items():
         if (name, value) in trusted or (name in carriers and hosts <= PROVIDER_HOSTS.get(secret.kind, set())):
             continue

@@ -26,6 +26,7 @@ from replication.protocol.schema.secrets import mask_text
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
 _NOTHING_TO_QUOTE: Final = Origins(Labels(), is_untrusted=True)
+"""The value of `Report.origins` until the origin check has a result."""
 
 
 @dataclass(slots=True)
@@ -39,8 +40,10 @@ class Report:
         diagnostics: The details of what could not be evaluated.
         rules: The locations of the rules that matched.
         origins: The result of the origin check, from which a review quotes the user's messages and the untrusted text.
-        inline: The budget of all checks together if the node evaluates the call itself, or None.
-        accepts_confirmation: See `Evaluation`.
+        inline: The limit on the work of all checks together if the node evaluates the call in its own process, or None
+            in a worker process.
+        accepts_confirmation: Whether the policy file lets the application's user confirm a call of this tool, in place
+            of an approver.
     """
 
     findings: list[Finding] = field(default_factory=list)

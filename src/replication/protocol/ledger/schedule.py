@@ -1,9 +1,10 @@
 """The rule by which a checkpoint becomes due (PROTOCOL.md §19).
 
 The audit log has a fixed size, so the nodes must archive old blocks before it is full. A *checkpoint* is the decision
-that lets them do so. One becomes due when any part of the log (see `quotas`) is a third full, but no sooner than
-`checkpoint_interval_ms` after the last one. `schedule_checkpoint` runs at the end of every block, and sets
-`State.checkpoint_due` to the height up to which `node.runtime.log_keeper` then archives.
+that lets them do so. The log's space is divided into *parts*, such as each voter's *share* (see `quotas`). A checkpoint
+becomes due when any part is a third full, but no sooner than `checkpoint_interval_ms` after the last one.
+`schedule_checkpoint` runs at the end of every block, and sets `State.checkpoint_due` to the height up to which
+`node.runtime.log_keeper` then archives.
 
 The rule depends only on the audit log, so all nodes archive the same blocks without asking each other.
 """
@@ -19,13 +20,16 @@ from replication.protocol.ledger.state import State
 QUIET_INTERVALS: Final = 24
 """The number of intervals between two checkpoints while little is written, up to a day in all.
 
-What survives a checkpoint can fill a third of a part by itself, and every archive repeats it. Checkpoints must still
-continue, because they free the records that have expired.
+The records that survive a checkpoint can fill a third of a part by themselves. An idle cluster would then write an
+archive after every interval, each with the same records. It cannot stop altogether, because only a checkpoint frees the
+records that have expired.
 """
 
 
 def schedule_checkpoint(state: State) -> None:
     """Update the due checkpoint in a draft of the state, after the last audit entry of its block."""
+    # A block that approves a checkpoint begins a new period. `recent_bytes` counts what is written or ends in the
+    # current period, and `earlier_bytes` in the one before.
     if state.checkpoint_approval == state.height:
         state.checkpoint_ms = state.time_ms
         state.checkpoint_due = 0
@@ -37,12 +41,14 @@ def schedule_checkpoint(state: State) -> None:
         return
     rules = state.epoch.rules
     share = quotas.nominal_size(rules.audit_log_mib, state.epoch.n, quotas.Part.SHARE)
-    # The last checkpoint has replaced everything up to the approval before it, so little else can have become free.
+    # Anything older than these two periods is archived already, so they are about all that a checkpoint could free. It
+    # can wait if that is less than a sixteenth of a share.
     is_quiet = 16 * (state.earlier_bytes + state.recent_bytes) < share
     quiet_ms = min(QUIET_INTERVALS * rules.checkpoint_interval_ms, DAY_MS) if is_quiet else 0
     earliest_ms = state.checkpoint_ms + max(rules.checkpoint_interval_ms, quiet_ms)
     if state.checkpoint_approval and state.time_ms < earliest_ms:
-        # Full quotas refuse commands, so no other block may ever come.
+        # The deadline makes the coordinator produce a block at that time. Full quotas refuse commands, so there might
+        # otherwise never be another block in which the checkpoint becomes due.
         state.checkpoint_deadline_ms = earliest_ms
     else:
         # Archive the older half of the blocks since the last checkpoint was approved.

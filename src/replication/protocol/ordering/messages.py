@@ -1,5 +1,8 @@
 """The messages between replicas, their size and sender limits, and the verification of certificates.
 
+A *replica* is the part of a node that agrees with the others on the order of *commands*, which are signed requests such
+as a batch of proposals or of votes. A *certificate* is one statement with the signatures of a quorum.
+
 Messages are encoded as canonical JSON. A signed statement is accepted only from its signer, whereas a certificate is
 self-authenticating and may come from any node. `§4` means section 4 of PROTOCOL.md.
 """
@@ -99,7 +102,7 @@ class Heartbeat(TaggedStruct, frozen=True, tag="heartbeat"):
         head: The hash of the sender's last audit entry.
         latest: The sender's newest commit certificate.
         wants_last_signed: Whether the sender has restarted and requests a `LastSigned` reply (§9).
-        fresh: The sender's newest head attestation (§15).
+        fresh: The sender's latest signed statement that a block was still the newest at a certain time (§15).
     """
 
     epoch: Number

@@ -3,6 +3,10 @@
 The coordinator signs a `Propose`, and each voter signs a `Prepare` and then a `Commit`. If the coordinator fails, the
 voters sign a `Suspect` and a `Timeout`, and its successor signs a `NewView`. `replication.protocol.ordering` has the
 rules for signing them.
+
+A block orders *commands*, which are signed requests such as a batch of proposals or of votes. A *view* is the numbered
+period in which one coordinator leads. A *disclosure* is the evidence of a proposal, which travels beside the signed
+data so that it can be erased later.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Epochs: the voters, executors and voting rules in force, and the changes that start a new epoch.
 
-Voters are ordered: the coordinator (leader) of view v is voter v mod n. *Executors* neither vote nor order commands;
-they sign receipts for the decisions that they execute. *Pending voters* have been approved, but become voters only when
-they request to join, because an absent voter would raise the quorum without contributing to it.
+The voters take turns as coordinator. Each turn is a numbered *view*, and voter v mod n leads view v. *Executors*
+neither vote nor order commands; they sign receipts for the decisions that they execute. *Pending voters* have been
+approved, but become voters only when they request to join, because an absent voter would raise the quorum without
+contributing to it.
 
 A change is the evidence of a `governance` proposal, and takes effect when a commit quorum of voters approves it. Only
 `Join` needs no approval: a pending voter, or a voter that lost its disk, requests it with its own signature.
@@ -106,7 +107,8 @@ class Epoch:
     repaired: int = 0
     """The number of the epoch that the latest clock repair began, or 0.
 
-    The verdicts, permits, approvals and status lists of earlier epochs are void.
+    A clock repair (`RepairClock`) sets the cluster's time back after the voters' clocks were ahead. The verdicts,
+    permits, approvals and status lists of earlier epochs may carry those false times, so they are void.
     """
 
     def __post_init__(self) -> None:

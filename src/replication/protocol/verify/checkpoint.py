@@ -3,6 +3,8 @@
 Nodes delete old blocks after they have archived them, so a new node or an auditor often cannot start from block 0. It
 starts from a *checkpoint* instead: the state after one block, whose digest the voters have approved.
 
+Some archived entries are still needed, such as those of an approval that can still be used, so the state *keeps* them.
+
 Exports, backups and peers all carry the state as the same JSON lines:
 
 1. The `EpochProof`s of the epochs before the decision on the checkpoint, and then the proof of that decision.
@@ -59,6 +61,7 @@ class ExportedBlock(TaggedStruct, frozen=True, tag="exportedblock"):
         remaining = deque(self.disclosures)
         evidence = {}
         for entry in self.entries:
+            # The entry of a proposal is the proof that the proposal is in its proposer's signed batch.
             if isinstance(entry.data, InclusionProof):
                 is_next = remaining and remaining[0].salted == entry.data.item.evidence
                 disclosure = remaining.popleft() if is_next else None
@@ -79,7 +82,8 @@ class ProposalRecord(TaggedStruct, frozen=True, tag="proposalrecord"):
 
     Attributes:
         summary: The facts that the ledger needs to check later commands (`protocol.ledger.state.FinishedProposal`).
-        part: The share with its client, or the group of a reserve, to which the record stays charged.
+        part: The quota that goes on paying for the record's space: a client within a voter's share of the audit log, or
+            a group within a voter's reserve (see `protocol.ledger.quotas`).
         is_kept: Whether the state also has the proposal's audit entries.
     """
 

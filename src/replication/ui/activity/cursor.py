@@ -2,6 +2,9 @@
 
 Each voter numbers its verdicts in its own order, so one offset is not enough: a `Cursor` has a position in every
 voter's verdict log. `reader.CallReader` advances the cursor, and *emits* a call when it hands the call to its caller.
+A *list* reads from newer to older calls and a *stream* the other way, so the *furthest* call is the oldest in a list
+and the newest in a stream. A call is *confirmed* if enough voters report it, normally f + 1.
+
 Between two pages, the caller keeps the cursor as text, for example in the URL of the console's Activity page.
 """
 
@@ -27,8 +30,8 @@ class Position(Struct, array_like=True):
     """The part of one voter's verdict log that a reader has passed.
 
     Attributes:
-        number: The `position` of the next `ListVerdictsRequest`.
-        time_ms: The time of the furthest confirmed call that the voter has delivered, or 0.
+        number: The verdict number at which the next `ListVerdictsRequest` continues, or 0 at the start.
+        time_ms: The time of the furthest confirmed call that was read from this log, or 0.
         is_finished: Whether a list has reached the oldest matching verdict.
     """
 
@@ -44,9 +47,9 @@ class Cursor(Struct, array_like=True):
         is_forward: Whether the reader moves from older to newer calls.
         positions: The position in each voter's log.
         time_ms: The time of the furthest confirmed call that was emitted, or 0.
-        emitted: The `CallOutcome.rank` of each emitted call that too few positions have passed yet, by `fingerprint`,
-            oldest first. Voters log concurrent calls in different orders, so the positions alone cannot separate
-            emitted calls from the others.
+        emitted: The emitted calls that can still turn up in other voters' logs, oldest first. Each `fingerprint` maps
+            to the `CallOutcome.rank` with which the call was emitted. Voters log concurrent calls in different orders,
+            so the positions alone cannot separate emitted calls from the others.
         waiting: The calls under review that a stream has passed, and must emit if the approvers reject them.
     """
 

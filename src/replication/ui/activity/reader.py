@@ -2,7 +2,7 @@
 
 A *list* moves from newer to older calls, and a *stream* moves forward. Both must *emit* each call once, which means to
 hand it to the caller, although every voter has logged the call and up to f voters may invent, repeat or withhold
-calls. A call is *witnessed* if f + 1 voters report it, or all available voters if there are fewer.
+calls. A call is *witnessed*, or *confirmed*, if f + 1 voters report it, or all available voters if there are fewer.
 
 The reader keeps a separate position in each voter's log, and moves a position past a verdict only after it has dealt
 with that verdict's call. No voter can therefore make the reader skip a call that a correct voter has logged. Times
@@ -61,12 +61,12 @@ class CallReader:
         self._filter = selection
         self._cursor = cursor
         self._only_rejected_reviews = selection.outcome == "denied" and not cursor.is_forward
-        """Whether the nodes skip the other reviewed calls. A stream needs those calls, to wait for their rejection."""
+        """Whether the nodes omit calls in review unless they were rejected. A stream must wait for the rejection."""
         self._unconfirmed = Counter[str]()
         self._queues: dict[str, deque[VerdictReport]] = {}
         self._calls: dict[Subject, ReportedCall] = {}
         self._productive = set[str]()
-        """The voters that have delivered a further confirmed call since the last `fetch`."""
+        """The voters whose log has moved on in time to another confirmed call since the last `fetch`."""
 
     async def fetch(self, page_size: int, waiting: tuple[CallKey, ...] = ()) -> None:
         """Read the next page of each voter's log, and complete the calls on those pages and the `waiting` calls.
@@ -278,9 +278,9 @@ class CallReader:
             self._productive.add(voter)
         mark = fingerprint(item.call.subject)
         if mark in cursor.emitted:
-            carriers = sum(bool(self._scanned(item, voter)) for voter in item.deciding)
+            logs_with_call = sum(bool(self._scanned(item, voter)) for voter in item.deciding)
             is_final = not item.has_improved(cursor.has_passed)
-            if self._passed_by(item) >= min(carriers, 2 * self._panel.tolerated + 1) and is_final:
+            if self._passed_by(item) >= min(logs_with_call, 2 * self._panel.tolerated + 1) and is_final:
                 del cursor.emitted[mark]
 
     def _scanned(self, item: ReportedCall, voter: str) -> list[PermitVerdict]:

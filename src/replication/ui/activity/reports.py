@@ -3,6 +3,8 @@
 `reader.CallReader` first scans one page of each voter's verdict log, and adds the verdicts to `CallReports`. The pages
 of different voters do not cover the same calls, so `complete` then asks each voter for its verdicts on the calls that
 only other voters returned. Otherwise a call would be judged by the verdicts that happened to be on the same page.
+
+The verdicts on one call have the same *subject*: the request's digest, sidecar, agent, tool and time.
 """
 
 from __future__ import annotations
@@ -73,8 +75,11 @@ class ReportedCall:
     def has_improved(self, has_passed: Callable[[str, int], bool]) -> bool:
         """Return whether a request that was sent again has a more permissive outcome because of unread verdicts.
 
-        `has_passed` tells whether a reader has passed a voter's verdict number.
+        For example, a reader has shown a call as denied, and the voters have since allowed the repeated request. The
+        reader must then show the call again. `has_passed(voter, number)` tells whether it has read a verdict.
         """
+        # Reconstruct what the reader saw: each voter's most permissive verdict if that was read, and otherwise its
+        # least permissive. `decide_call` takes an explanation with each verdict, which is not needed here.
         earlier = {}
         for voter, reports in self.reports.items():
             is_read = any(has_passed(voter, report.verdict.number) for report in self.deciding[voter])
@@ -104,6 +109,7 @@ class CallReports:
     _verdicts: defaultdict[Subject, dict[str, list[VerdictReport]]] = field(default_factory=lambda: defaultdict(dict))
     _reviews: defaultdict[str, dict[str, CallReview]] = field(default_factory=lambda: defaultdict(dict))
     _forgotten_ms: dict[str, int] = field(default_factory=dict)
+    """For each voter, the time before which the reviews of calls may be only in its archives."""
 
     def add(self, voter: str, reports: Iterable[VerdictReport]) -> None:
         """Add verdicts that a voter has reported."""

@@ -36,8 +36,10 @@ class SeenReader:
     async def page(self, prefixes: Sequence[str], after: str, size: int) -> tuple[dict[str, SeenAgent], str | None]:
         """Return the agents that follow `after` by name, and the name at which the result ends, or None at the end."""
         pages = await self._ask(ListSeenAgentsRequest(tuple(prefixes), after, size))
+        # The voters' pages end at different names. `ends` has the last name of each page that is not the final one.
         ends = sorted((page.items[-1].name if page.items else after for page in pages if page.has_more), key=tree_key)
-        # Of f + 1 voters, one is correct. Faulty voters can therefore neither shorten the page nor repeat it.
+        # Skip the f earliest ends, which could all be lies, so that faulty voters can neither shorten the page nor
+        # repeat it.
         end = ends[self._max_faulty] if len(ends) > self._max_faulty else None
         agents = self._confirmed(pages)
         if ends:

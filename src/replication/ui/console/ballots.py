@@ -31,7 +31,8 @@ class VoteForm:
     """A proposal as it is presented to one user.
 
     Attributes:
-        voters: The user's identities that can vote now.
+        voters: The names under which the user can vote now, such as "node-2" for an operator or "@anna" for an
+            approver.
         disabled_reason: The reason why none of them can vote, or an empty string.
         problem: The reason why the user's last vote failed, or an empty string.
         approval: For an approver, the record that the device completes and signs.
@@ -81,7 +82,8 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> V
         voters=voters,
         disabled_reason="" if voters else next(iter(reasons.values()), "Your sign-in does not allow votes."),
         problem="" if submitted is None else submitted.problem,
-        # The digest comes from the same response as the displayed content. The device adds the vote, reason and time.
+        # The digest comes from the same response as the displayed content. The vote, the reason and the time are
+        # placeholders, which the approver's device replaces before it signs.
         approval=Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0) if user.approver else None,
         needs_reason=needs_reason,
         is_final=not may_change,

@@ -142,6 +142,7 @@ class ConsoleCache:
         self.open: tuple[ProposalInfo, ...] = ()
         self.recent_decisions: tuple[ProposalInfo, ...] = ()
         self.unconfirmed = 0
+        """The number of approved proposals that still await their execution."""
         self.membership: Membership | None = None
         self.overview: ClusterOverview | None = None
         self.statuses: dict[str, ClusterStatus] = {}
@@ -149,7 +150,7 @@ class ConsoleCache:
         self.read_error = "The console has not connected yet."
         """The error from the latest refresh, or an empty string if the refresh succeeded."""
         self.histories = Histories(client)
-        self._total = 0
+        self._total_proposals = 0
         self._is_stale = asyncio.Event()
         self.was_viewed = asyncio.Event()
         """Whether a user has requested a page since the latest survey."""
@@ -211,7 +212,7 @@ class ConsoleCache:
 
     async def decisions(self, agent: str, count: int) -> ProposalPage:
         """Return the newest decided proposals about an agent and its sub-agents, or about any target for ""."""
-        return await self.ask(ListProposalsRequest(page_size=count, before=self._total + 1, agent=agent))
+        return await self.ask(ListProposalsRequest(page_size=count, before=self._total_proposals + 1, agent=agent))
 
     async def certificate(self, proposal_id: str) -> str:
         """Fetch a proposal's decision certificate, trying each voter until one returns a valid certificate."""
@@ -364,7 +365,7 @@ class ConsoleCache:
         self.open = tuple(item for page in pages for item in page.items)
         summary = await self.ask(GetSummaryRequest())
         self.unconfirmed = summary.unconfirmed
-        self._total = summary.total_proposals
+        self._total_proposals = summary.total_proposals
         decided = (await self.decisions("", SEARCHED_DECISIONS)).items
         self.recent_decisions = tuple(sorted(decided, key=lambda item: -item.decided_ms)[:RECENT_DECISIONS])
         self.read_error = ""

@@ -1,5 +1,8 @@
 """Reads a transcript for the origin check, to learn whether it has untrusted text and which values have an origin.
 
+A value, such as a recipient, has an *origin* if it comes from a source that no outsider can write. The policy file's
+*labels* say which tools are such sources (`trusted`), and which only read (`reads`). A tool without `reads` *acts*.
+
 `Conversation.add` takes the entries in order, and indexes the values in trusted messages and trusted results. The check
 then asks `has_origin` about each value of a call. Untrusted text is never indexed.
 
@@ -47,7 +50,7 @@ MAX_READ_CHARACTERS: Final = 2**20
 """The text that is read of each kind of entry. Each kind has its own total, so results cannot crowd out the user."""
 
 _INDEXED_STEP_BYTES: Final = 16
-"""The text that counts as one step if each of its words is hashed."""
+"""The text that counts as one step of a `Budget`, which limits the work, if each of its words is hashed."""
 _PARSED_STEP_BYTES: Final = 64
 """The text that counts as one step if it is only parsed as JSON, or searched for secrets."""
 _MATCHED_STEP_CHARACTERS: Final = 256
@@ -94,9 +97,10 @@ class Conversation:
     Attributes:
         length: The number of entries.
         distrust: The reason for each entry that gives some of its values no origin, by position.
-        lookups: The positions of the `STEERED` and `STORED` results whose tools are labeled as trusted.
-        calls: The position of the call of each result that is `STEERED` or `STORED`, by the result's position.
-        storing_call: The position of the call because of which results are `STORED`, if any are.
+        lookups: The positions of the results of trusted tools that give no origin because they are `STEERED` or
+            `STORED`.
+        calls: A map from the position of each `STEERED` or `STORED` result to the position of its call.
+        storing_call: The position of the steered call that acted. It is meaningful only if some result is `STORED`.
         user_message: The user's latest message.
         first_user_message: The user's first message, if there is a later one.
     """
@@ -132,7 +136,9 @@ class Conversation:
         self._has_stored = False
         self._calls: dict[tuple[str, str], _Call] = {}
         self._declarations: dict[str, str] = {}
+        """The digest of the first declaration of each tool that comes from MCP, or whose digest the policy pins."""
         self._changed: set[str] = set()
+        """The tools with a declaration that differs from the pinned or the first one. They lose their labels."""
         self._schemas: dict[str, object] = {}
         self._characters_read = Counter[EntryKind]()
         self._names_size = 0

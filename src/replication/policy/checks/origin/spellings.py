@@ -42,9 +42,10 @@ _QUANTITY: Final = re.compile(
     r"(-?[0-9][0-9.,]*+)(?:\u00b0[CF]?|[CFfgshd]|m[lLs]|k?Wh?|(?ai:[mk]g|oz|[ck]m|mi|ft|px|[kmgt]i?b|mph|km/h|pcs"
     r"|(?:lb|sec|second|min|minute|hr|hour|day|week|month|year)s?|usd|eur|gbp|chf))"
 )
-"""A number with a unit. `k`, `m`, `mm`, `bn`, `L` and `c` are missing, because each can stand for a factor."""
+"""A number with a unit. `k`, `m`, `mm`, `bn`, `L` and `c` are left out because they can be factors: `5k` is not 5."""
 
 _LABELED_LINK: Final = re.compile(r"(<[a-z]++:[^\s<>|]++)\|")
+"""The start of a link as Slack writes it, up to the bar in `<https://example.com|label>`."""
 _UNSPACED_TEXT: Final = re.compile(r"\S++")
 _IN_LINK: Final = re.compile(_LINK_START)
 _PATH_BACKSLASH: Final = re.compile(r"\\(?![_.+=#!~()|<>@:-])|\b[A-Za-z]:\\|://[^/\\]*+\\@")

@@ -58,8 +58,9 @@ def conversation_id(name: str) -> str:
 def shorten_arguments(masked: bytes) -> bytes:
     """Fit the canonical JSON of masked arguments into `MAX_LOGGED_BYTES`.
 
-    The members of each object or list share its space by max-min fairness, so a long body cannot displace a recipient.
-    If there are too many members, an object keeps its smallest ones and a list keeps its first ones.
+    In each object or list, the small members stay whole and the large ones share the remaining space equally (max-min
+    fairness), so a long body cannot displace a recipient. If there are too many members, an object keeps its smallest
+    ones and a list keeps its first ones.
     """
     return masked if len(masked) <= MAX_LOGGED_BYTES else canonical_json(_fit(Raw(masked), MAX_LOGGED_BYTES))
 
@@ -73,6 +74,7 @@ def _fit(raw: Raw, room: int) -> Any:
         return shorten(value, room)
     is_list = isinstance(value, list)
     room -= len(encode(_OMISSION))
+    # First reserve the minimum space for as many members as fit. `_share` then hands out the room that is left.
     keys, members = list[str](), list[Raw]()
     for name, member in (("", item) for item in value) if is_list else sorted(value.items(), key=_member_size):
         key = shorten(name, MIN_SHARE_BYTES)
