@@ -16,9 +16,10 @@ counts again. An exported audit log is replayed entry by entry. A failed check r
 `replication.errors.VerificationError`. Input that needs a newer release raises an `OperatorError` with the `reason`
 `UPGRADE_NEEDED`.
 
-**Limits.** A quorum of retired keys can forge history within its own epoch, so destroy keys after you replace them.
-A verifier that knows a later epoch (`EpochChain`) rejects the forged blocks that follow the epoch's end, and every
-proof that today's faulty voters could have signed alone. A grown cluster's first voter can deceive any other verifier.
+**Limits.** An *epoch* is a period in which the voters and the voting rules do not change. A quorum of retired keys can
+forge history within its own epoch, so destroy keys after you replace them. A verifier that knows a later epoch
+(`EpochChain`) rejects the forged blocks that follow the epoch's end, and every proof that today's faulty voters could
+have signed alone. If a cluster began with one voter, that voter alone can deceive a verifier that knows no later epoch.
 A truncated audit log also verifies, so compare its head with those of several nodes.
 
 **Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature

@@ -105,7 +105,7 @@ class AuditLogExport:
             for entry in self.entries
             if isinstance(entry.data, CommittedBallot)
             for vote, name in zip(entry.data.ballot.votes, entry.data.proposals, strict=True)
-            if name and not vote.late
+            if name and not vote.late  # The ID is empty for a vote that did not count.
         ]
 
     @cached_property

@@ -1,8 +1,9 @@
 """The end of a `lose-cluster` fault: destroy the cluster, found a successor, and check what it has carried over.
 
 When a cluster is lost, operators found a successor from backups that are older than its last decisions. The successor
-must still stop every agent that was stopped, and must honor no approval or grant of the old cluster. `runner` tests
-this in three steps, after the fault has made its backups:
+must still stop every agent that was stopped, and must honor no approval of the old cluster, nor any *grant*, which is a
+remembered approval of one value, such as a recipient. `runner` tests this in three steps, after the fault has made its
+backups:
 
 * `prepare_loss` makes decisions that no backup has, and notes the status of each agent.
 * `replace_cluster` deletes the data of all nodes, and runs `acp admin recover` and `acp init` as an operator would.

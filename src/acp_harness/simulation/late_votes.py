@@ -48,6 +48,7 @@ class VoteHistory:
         self.late_voters: list[str] = []
         self._actions: dict[str, str] = {}
         self._counted = defaultdict[str, dict[str, str]](dict)
+        """The value of each vote that came before the tally, by digest of the proposal and by voter."""
         self._final = defaultdict[str, list[tuple[int, str, str]]](list)
         """The audit sequence number, voter and value of each vote on a decided proposal that counts for agreement."""
 
@@ -59,6 +60,7 @@ class VoteHistory:
         elif isinstance(data, Tally):
             yield from self._add_tally(entry, data)
         elif isinstance(data, CommittedBallot):
+            # `name` is the proposal's ID, or empty if the ledger did not count the vote.
             for vote, name in zip(data.ballot.votes, data.proposals, strict=True):
                 if name and not vote.late and vote.proposal not in self.tallies:
                     self._counted[vote.proposal][entry.actor_id] = vote.value

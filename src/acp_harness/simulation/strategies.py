@@ -13,7 +13,8 @@ treatment every time. A `Strategy` combines these tactics against one victim or 
 | scatter KIND | Each correct voter receives a different command of this type, marked as overdue. |
 
 The message types are read from the type definitions, so new types are covered automatically. In every strategy, the
-Byzantine voters cast no votes, attest no block as the newest, order no early votes, report no command as overdue, and
+Byzantine voters also withhold their help. They cast no votes, never confirm that the last block is still the newest,
+and leave out of their blocks the votes on uncommitted proposals (early votes). They report no command as overdue, and
 suspect every correct coordinator.
 
 `liveness.LivenessChecker` checks each run. If the Byzantine voters start as followers, the **stability** invariant also

@@ -2,6 +2,9 @@
 
 An agent can remember an injected instruction after the message with the instruction has been trimmed or summarized. A
 history therefore only grows, and it does not trust the messages that a rewrite introduces.
+
+Where the model has seen something that the integration cannot, the history has a *gap*, an entry that tells the voters
+what is missing.
 """
 
 from __future__ import annotations
@@ -56,7 +59,7 @@ class History:
         awaits_results: Whether the model has called tools, so that it is not the user's turn.
         included: The entries that `include` has added.
         instruction_lines: The lines of the system prompts so far, or None before the first model request.
-        lineage: An object that all states of the conversation share.
+        lineage: An object that identifies the conversation. Each updated history keeps the same one.
     """
 
     log: Transcript = field(default_factory=Transcript)

@@ -1,8 +1,9 @@
 """Keeps the histories of an integration's conversations, and passes a transcript on to sub-agents.
 
-Each `Enforcement` has one `Collector`, from which it gets the transcript for a permit request. An integration that sees
-the model's messages reports them with `update` or `store`. One that sees only its own tools, such as an MCP server,
-uses `exchanges`, `add_call` and `add_entries` instead.
+A `History` is everything that the model has seen in one conversation, and its *transcript* is what a permit request
+shows of it to the voters. An integration requests permits through an `Enforcement`, which has one `Collector`. An
+integration that sees the model's messages reports them with `update` or `store`. One that sees only its own tools, such
+as an MCP server, uses `exchanges`, `add_call` and `add_entries` instead.
 
 A message that cannot be read must not stop the agent, and must not go unnoticed either. It therefore becomes a *gap*,
 an entry that tells the voters that the model saw something that they cannot.
@@ -88,7 +89,10 @@ class Collector:
         self._lock = ProcessLock()
 
     def new_history(self, lineage: object = None) -> History:
-        """Return the history with which a conversation begins in the current context. See `History.lineage`."""
+        """Return the history with which a conversation begins. Inside a tool, it continues the caller's transcript.
+
+        `lineage` is an object that identifies the conversation across all later versions of its history.
+        """
         parent = self._calling_tool()
         if parent is None:
             return History(lineage=lineage or object())

@@ -1,6 +1,9 @@
 """The steps that every integration takes before a tool runs, and the record of the tool that is running.
 
-`Enforcement` and `RunningTool` depend on each other: a running tool remembers the enforcement that admitted it, and an
+An integration creates an `Enforcement`, and asks it to *admit* each tool call, which means to get a permit for it. A
+`RunningTool` then stands for the call while the tool runs.
+
+The two classes depend on each other: a running tool remembers the enforcement that admitted it, and an
 enforcement checks the tools inside which a new call starts. `_nesting` explains the rules for such calls.
 """
 

@@ -104,7 +104,10 @@ def meta_of(params: Mapping[str, Any] | None) -> Mapping[str, Any]:
 
 
 def request_of(params: Mapping[str, Any] | None) -> dict[str, Any]:
-    """Return a call's `request`. `_meta` is below one key, because checks rely on the other keys of a request."""
+    """Return the `ToolCall.request` that shows a message's `_meta` to the voters.
+
+    The client chooses the keys of `_meta`, so they go under "meta", where they cannot pose as keys that checks rely on.
+    """
     meta = meta_of(params)
     judged = {key: meta[key] for key in meta.keys() - _ATTEMPT_KEYS - ENVELOPE_KEYS}
     return {"meta": judged} if judged else {}

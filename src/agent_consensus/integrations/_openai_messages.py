@@ -3,7 +3,8 @@
 The SDK shows no single hook everything that the model reads, so `openai_agents` reports each turn in three parts: the
 offered tools to `before_turn`, the prompt and the input to `before_model`, and the response to `after_model`. A
 `_ModelTurn` on the run's context carries the facts from one part to the next. Only the input with which the run began
-can be the user's, so a user message that appears later is recorded as untrusted text.
+can be the user's, so a user message that appears later is recorded as untrusted text. Whatever the model reads but this
+module cannot see is recorded as a *gap*, an entry that tells the voters that something is missing.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class OpenAICollector:
     def before_turn(self, conversation: str, context: Any, agent: Any, offered: list[Any]) -> None:
         """Note the tools of a turn, and restore the history of a run that another process has interrupted."""
         runner = tools.runner_variables() if self._collector.is_enabled else {}
-        if "server_conversation_tracker" not in runner:
+        if "server_conversation_tracker" not in runner:  # Collection is off, or the SDK's run loop has changed.
             return
         tracker = runner["server_conversation_tracker"]
         is_stored = tracker is not None and bool(tracker.conversation_id or tracker.previous_response_id)

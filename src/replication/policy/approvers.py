@@ -61,8 +61,8 @@ def follow_approvers(
     In each group, the approvers' device keys must span the required trust domains, unless they reject an action in
     `SAFE_TO_REJECT`. A group never approves while enough of its members have rejected, whatever their trust domains.
 
-    The default group decides governance proposals only if its `changes` is set, because control over governance implies
-    control over everything else.
+    The default group decides governance proposals only with the setting `vote_on_governance` (`FollowedGroup.changes`),
+    because control over governance implies control over everything else.
     """
     groups = groups_for(policy, proposal)
     votes = [vote for group in groups if (vote := _group_vote(group, proposal.action, approvals, approvers, epoch))]
@@ -89,7 +89,7 @@ def groups_for(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> lis
     """
     tool, fixed_parts = tool_of(proposal)
     names = lineage(account_of(proposal.target, fixed_parts)) if tool else ()
-    # This is the file that `PolicySet.select` returns.
+    # As in `PolicySet.select`, the part of the name that the agent cannot choose, or a parent of it, selects the file.
     file = next((file for name in names for file in policy.files if name in file.agents), FileApprovers((), ()))
     tables = [table for table in file.tools if restricts(table.tool, tool)]
     groups = [table.approvers for table in tables]

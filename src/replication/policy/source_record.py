@@ -1,7 +1,9 @@
 """The record of the file or directory from which a node's policy was copied.
 
-In a local cluster, the user edits one source, and each node runs its own copy. The record lets the node report an edit
-of the source, and lets `acp policy reload` tell an outdated copy from an edited one.
+In a local cluster, the user edits one policy file or directory, the *source*. `acp policy reload` *installs* it, which
+gives each node its own *copy* to run. The record has the digests of both sides at the last installation. If the source
+no longer matches, the node reports an edit that is not active yet. If the copy no longer matches, someone has edited
+the copy itself, which a reload must not mistake for an outdated copy.
 """
 
 from __future__ import annotations
@@ -25,12 +27,12 @@ MAX_RECORD_BYTES: Final = 2**20
 
 
 class SourceRecord(msgspec.Struct, frozen=True):
-    """The content of the record. Each mapping is a result of `digests`.
+    """The content of the record. Each mapping has the digests of files, by the names that they have in a copy.
 
     Attributes:
         source: The path of the source. It is relative to the cluster directory if the source is inside.
-        copied: The source's files at the time of the last installation.
-        installed: The copy's files at that time. In a development cluster, they include the shipped files.
+        copied: What the last installation read from the source.
+        installed: What the copy contained afterward. A development cluster adds the policy files that ship with `acp`.
         rejected: The last version of the source that failed validation.
         rejection: The error of that validation.
     """
@@ -44,12 +46,13 @@ class SourceRecord(msgspec.Struct, frozen=True):
     def source_of(self, node_dir: Path, policy_file: str | None) -> Path | None:
         """Return the source of `policy_file`, or None if it has none or the node has left its cluster directory."""
         directory = node_dir.resolve().parent
-        is_followed = self.source and policy_file == COPY_DIRECTORY and (directory / "genesis.json").is_file()
-        return directory / self.source if is_followed else None
+        has_source = self.source and policy_file == COPY_DIRECTORY and (directory / "genesis.json").is_file()
+        return directory / self.source if has_source else None
 
     def edits(self, source: SourceFiles) -> list[Path]:
         """Return the files of the source that were changed, added or removed since the last installation."""
         paths = {source.name_of(file): file for file in source.contents}
+        # `source.copy` has the current files of the source, under the names that a copy would give them.
         names = {name for name, _ in digests(source.copy).items() ^ self.copied.items()}
         return [paths.get(name, source.directory / name) for name in sorted(names)]
 
@@ -74,6 +77,7 @@ def source_paths(node_dir: Path, policy_file: str | None) -> list[str]:
     if source is None:
         return []
     pattern = source / "*.toml" if os.path.isdir(source) else source  # noqa: PTH112  # `Path.is_dir` can raise.
+    # A single policy file may have another name in the copy, so only its Python modules are taken from the record.
     paths = [pattern, *(pattern.parent / name for name in record.copied if pattern != source or name.endswith(".py"))]
     return sorted({*map(os.path.normpath, paths), *map(os.path.realpath, paths)})
 

@@ -29,13 +29,13 @@ def resume_everywhere(cluster: Cluster, agents: Agents) -> None:
     workload = _Workload(cluster)
     pods = [workload.new_pod() for _ in range(REPLICAS)]
     agents.work(2 * ROUND_SECONDS)
-    for last in range(ROUNDS):
+    for round_number in range(ROUNDS):
         cluster.humans.block(1)
         for pod in pods:
-            for step in range(last + 1):
+            for step in range(round_number + 1):
                 pod.process.start(workload.resume(pod, f"step-{step}"))
         # The first round is undisturbed, so that the later pods meet a step that has run.
-        cluster.humans.block(cluster.rng.uniform(0, ROUND_SECONDS) if last else ROUND_SECONDS)
+        cluster.humans.block(cluster.rng.uniform(0, ROUND_SECONDS) if round_number else ROUND_SECONDS)
         pods.pop(cluster.rng.randrange(REPLICAS)).process.kill()
         pods.append(workload.new_pod())
     cluster.humans.block(ROUND_SECONDS)

@@ -9,7 +9,8 @@ Provisioning runs the steps of `enroll` for all hosts and produces this layout:
     DIR/node-K/                 a node directory for each node, numbered from 1
     DIR/ID/                     a node directory for each voter added later (`acp join --dir DIR/ID`)
 
-No node pins a key. The user who owns DIR votes through the local sockets in the node directories.
+No node lists a remote operator under `[pinned_keys]`, so the user who owns DIR votes through the local sockets in the
+node directories.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """The executor's journal: an SQLite database of the attempts to execute each decision.
 
+An executor acts on approved decisions, for example by deleting a pod, and reports each outcome in a signed *receipt*.
+
 Every change is synced to disk before the method that makes it returns. A crash rolls back at most the change in
 progress, and any other damage is reported as an error. A decision's attempts are deleted as soon as the cluster has
 accepted the receipt of its success, so the journal does not grow with history.

@@ -72,7 +72,8 @@ class Repair:
     """What the restore of the only voter has committed.
 
     Attributes:
-        seen: The number of the proposal that sends every call to review. Its release ends no other hold.
+        seen: The number of the proposal that sends every call to review. A release with this `seen` ends that
+            restriction, and leaves the holds that were committed after it.
         holds: The holds that were committed again.
         pending_actions: The actions that executors will now run.
     """
@@ -139,7 +140,8 @@ class OnlyVoter:
     def _missing_holds(self, store: Store) -> list[Hold]:
         """Return the holds of any source that the log has never approved, and those on all agents.
 
-        The latter must follow the review of every call, because its release ends all older holds on the same target.
+        A hold on all agents is committed again even if the log has it. The restriction that sends every call to review
+        has the same target, so releasing that restriction would also end an older hold on all agents.
         """
         own = [item for item in self.log.items if isinstance(item, Hold)]
         in_force = {_effect(hold) for hold in own if hold.target != EVERY_TARGET} | {_REVIEW}

@@ -1,8 +1,9 @@
 """The issuer's decisions: which host may join, and which host may renew its TLS certificate.
 
-`service` passes each request to an `Issuer` in two steps. `check_application` or `check_renewal` authenticates it, and
-`join` or `renew` then acts on it. A stranger's request ends in the first step, so it costs one lookup and a few
-signature checks, and never takes the registry's write lock.
+The issuer is the service that gives each host its TLS certificate. `service` passes each request to an `Issuer` in two
+steps. `check_application` or `check_renewal` authenticates it, and `join` or `renew` then acts on it. A stranger's
+request ends in the first step, so it costs one lookup and a few signature checks, and never takes the registry's write
+lock.
 
 A join token works for one host: its first use *binds* it to that host's key, and makes the host the *holder* of the
 token's name. Every check precedes the binding, so a refused host can correct its request and use the same token.
@@ -97,7 +98,8 @@ class Issuer:
     def check_application(self, token: Token, raw_request: bytes) -> JoinRequest:
         """Authenticate a host that applies with a token, and return its join request.
 
-        Only a host that may use the token is charged, so a stolen used token cannot exhaust its name's quota.
+        The request counts toward the name's rate limit only if the host may use the token. Otherwise the thief of a
+        used token could lock its holder out.
 
         Raises:
             OperatorError: The token or the request is refused.

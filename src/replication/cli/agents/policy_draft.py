@@ -123,9 +123,9 @@ def draft_policy(
             runs = [_run_of_verdicts(client, agent or "")]
     in_force = _PolicyInForce(options, nodes[0].path if nodes else None)
     agent = agent or _only_agent(runs, in_force.files)
-    active = in_force.file_of(agent, output)
-    is_default = getattr(ctx.get_parameter_source("output"), "name", "") == "DEFAULT"
-    if active and in_force.is_followed and is_default:
+    active = in_force.file_of(agent, output)  # The agent's current policy file, if any.
+    is_default_output = getattr(ctx.get_parameter_source("output"), "name", "") == "DEFAULT"
+    if active and in_force.is_followed and is_default_output:  # A local cluster's file is extended in place.
         output = Path(active.path)
     base = _existing_file(output, agent, active) if output.exists() else active  # The file to extend, if any.
     draft = Draft(agent, _runs_of(agent, runs), base.content if base else None)
@@ -136,7 +136,7 @@ def draft_policy(
         is_answered = _ask(draft, answers)
     elif answers_file is None and draft.unlabeled:
         warnings.append(_NO_ANSWERS)
-    if active and in_force.is_followed and is_default and not is_answered:
+    if active and in_force.is_followed and is_default_output and not is_answered:
         # `acp dev` would reload the file at once, with guesses that no human has seen.
         output = Path(f"{output}.new")
         base = _existing_file(output, agent, active) if output.exists() else active

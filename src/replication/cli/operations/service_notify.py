@@ -42,7 +42,8 @@ def notify(
         acp service notify --config notify.toml --test
     """
     require_extra("notify", "apprise")
-    if test and options.directory is None:  # The test precedes the join, so no unit is enabled yet.
+    # Operators test their URLs before the notifier joins the cluster, when no systemd unit is enabled for it yet.
+    if test and options.directory is None:
         switch_to_owner(VIEWERS["notify"].directory)
     if config is None:
         if options.directory is None:

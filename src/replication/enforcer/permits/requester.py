@@ -1,8 +1,9 @@
 """Turns a tool call into a permit request, and the voters' verdicts into a permit. This module stores nothing.
 
 This is the whole path of an ordinary call: check the gate, ask all voters, and check the gate again. The request is
-repeated if the verdicts settle nothing because the voters are changing to a new epoch, or because a call under a limit
-could not be charged (see `charging`), as when another call has just taken the rest of the limit.
+repeated if the verdicts settle nothing because the voters are changing to a new *epoch*, with other members or rules.
+It is also repeated if a call could not be *charged*, or added to the total of its limit (see `charging`), as when
+another call has just taken the rest of the limit.
 """
 
 from __future__ import annotations
@@ -42,10 +43,10 @@ from replication.protocol.schema.tool_calls.permits import (
 )
 
 MAX_EVALUATIONS: Final = 3
-"""The number of times that the voters give verdicts on a request that the ledger does not charge."""
+"""The maximum number of times that the voters are asked about a call that cannot be charged."""
 
 EPOCH_PAUSES: Final = (0.1, 0.2, 0.4, 0.8, 1.6)
-"""The seconds between the further attempts of a call that fails while the gate and the voters learn a new epoch."""
+"""The pause in seconds before each retry, while the gate and the voters disagree about the current epoch."""
 
 
 class CallEvaluation(NamedTuple):
@@ -93,8 +94,8 @@ class PermitRequester:
             PermitError: The call is invalid, the gate blocks the agent, or the ledger neither charges nor denies it.
         """
         evaluation = self._new_evaluation(call, previous, confirmed_by)
-        retries = [0.0] * (MAX_EVALUATIONS - 1)
-        epoch_retries = list(EPOCH_PAUSES)
+        charge_pauses = [0.0] * (MAX_EVALUATIONS - 1)
+        epoch_pauses = list(EPOCH_PAUSES)
         while True:
             collector = evaluation.collector
             await self._transport.collect(collector)
@@ -105,10 +106,11 @@ class PermitRequester:
             may_pass = collector.is_unopposed or (collector.is_epoch_changing and not collector.is_invalid)
             if not may_pass or collector.outcome in (VerdictValue.ALLOW, VerdictValue.REVIEW, VerdictValue.DENY):
                 return evaluation
-            if not (pauses := epoch_retries if collector.is_epoch_changing else retries):
+            if not (pauses := epoch_pauses if collector.is_epoch_changing else charge_pauses):
                 break
             await asyncio.sleep(pauses.pop(0))
-            # New verdicts deny a call that has lost a race for a limit. A new request could be charged a second time.
+            # If another call has taken the rest of the limit, new verdicts will deny this call. The voters get the same
+            # request again, while it is fresh, because a new request could be charged a second time.
             is_fresh = host_time_ms() < collector.request.requested_ms + collector.voters.rules.max_clock_skew_ms
             if not (is_fresh and review.has_ended):
                 break

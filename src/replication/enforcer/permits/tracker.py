@@ -30,7 +30,7 @@ MAX_WITHDRAWAL_DELAY_SECONDS: Final = 10.0
 """The longest interval between two attempts to deliver a withdrawal."""
 
 SHUTDOWN_SECONDS: Final = 5.0
-"""The time that a replica has to withdraw its pending calls when it stops."""
+"""The time that the sidecar of a Kubernetes pod (a *replica*) has to withdraw its pending calls when it stops."""
 
 _STATUSES: Final[dict[Decision | None, CallStatus]] = {
     Decision.APPROVED: "approved",
@@ -42,7 +42,7 @@ logger = logging.getLogger(__name__)
 
 
 class CallTracker:
-    """Keeps the store and the voters in agreement about the pending calls. It never redeems an approval.
+    """Keeps the store and the voters in agreement about the pending calls. It never uses up an approval.
 
     `PermitEnforcer` creates and closes one. `PendingCalls` uses it to submit, look up and withdraw calls, and to wait
     for a user's answer. `PendingCallFeed` calls `refresh` to learn of decisions. `look_up` and `withdraw` run in the
@@ -71,13 +71,13 @@ class CallTracker:
 
     async def _request_review(self, stored: StoredCall, permit: Permit) -> ReviewStatus:
         review = await self._approvals.request(permit, self._gate.voters())
-        if stored.proposal_id:
+        if stored.proposal_id:  # The call was submitted earlier, so this was only a lookup.
             return review
         if review.proposal_id:
             if not await self._store.run(self._store.set_proposal, stored, review.proposal_id, review.deadline_ms):
                 await self._send_withdrawal(permit, stored)  # The call was withdrawn while it was submitted.
         elif review.is_unproposed and await self._store.run(self._store.finish, stored):
-            # Otherwise a faulty voter could propose the refused call later.
+            # The voters refused to propose the call. Without a withdrawal, a faulty voter could propose it later.
             await self._send_withdrawal(permit, stored)
         return review
 

@@ -132,8 +132,10 @@ async def _permit(request: AdapterRequest) -> AdapterResponse:
         permit = await request.decide(call, wait_seconds)
     except PermitPendingError as error:
         return error_response(error, error.call.idempotency_key, error.call, unknown)
-    may_be_earlier = call.identity or permit.certificate  # Otherwise the search for secrets need not be repeated.
-    if may_be_earlier and (approved := approved_arguments(permit, call.arguments)) != call.arguments:
+    # A retry can get the permit of an earlier attempt, whose arguments may differ. Comparing the arguments repeats the
+    # search for secrets, so ordinary calls skip it.
+    may_be_retry = call.identity or permit.certificate
+    if may_be_retry and (approved := approved_arguments(permit, call.arguments)) != call.arguments:
         return json_response(Replaced("replaced", permit.text, approved.decode()), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit), unknown))
 

@@ -1,7 +1,8 @@
 """The parts of a node's health checks that depend on its process: startup, shutdown, and binding the HTTP port.
 
 Liveness means that a restart would not help. It holds from the moment the configuration is read, however long the node
-waits for its database, a model or the issuer. Readiness means that the next voter may be stopped.
+waits for its database, a model or the issuer. Readiness means that the node takes part in decisions again, so that a
+rolling update may stop the next voter.
 """
 
 from __future__ import annotations

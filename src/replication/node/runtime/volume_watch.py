@@ -19,13 +19,13 @@ from replication.node.storage.volume import MIB, Volume, headroom_bytes
 CHECK_SECONDS: Final = 1.0
 
 LOG_FRACTION: Final = 16
-"""The log file and its previous version each get one part in this many of the volume's headroom."""
+"""The log file and its previous version may each take 1/16 of the working space that the node keeps free."""
 
 _log = logging.getLogger(__name__)
 
 
 async def watch_volume(measure: Callable[[], Volume], log_file: Path) -> None:
-    """Log a warning whenever the volume becomes too small or is too small for a new rule, until canceled."""
+    """Warn when the volume becomes too small, and again if `audit_log_mib` changes meanwhile. Runs until canceled."""
     reported_mib = 0
     while True:
         volume = measure()

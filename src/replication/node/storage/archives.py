@@ -1,8 +1,9 @@
 """The names and the listing of archives.
 
-An archive is a gzip-compressed export (see `protocol.verify.export`). It starts with the genesis block or with the
-state of one checkpoint, and ends with the last block that the next checkpoint replaces. Its name has the voter that
-wrote it, and the heights of its first and last block:
+To free disk space, the voters agree on a *checkpoint*, whose state replaces all blocks up to some height. Each node
+first saves those blocks in an *archive*, a gzip-compressed export (see `protocol.verify.export`). An archive starts
+with the genesis block or with the state of one checkpoint, and ends with the last block that the next checkpoint
+replaces. Its name has the voter that wrote it, and the heights of its first and last block:
 
     node-1-000000000000-000000004210.jsonl.gz
     node-1-000000004211-000000009377.jsonl.gz
@@ -64,6 +65,7 @@ def find_gaps(archives: Iterable[Archive], height: int) -> list[tuple[int, int]]
     """Return the first and last height of each run of blocks up to `height` that none of the archives contains."""
     gaps = []
     needed = 0
+    # The empty range at the end reveals a gap after the last archive.
     for first, last in [*sorted(archive[:2] for archive in archives if archive.first <= height), (height + 1, height)]:
         if first > needed:
             gaps.append((needed, first - 1))

@@ -4,7 +4,7 @@ See PROTOCOL.md §16.
 
 A disclosure is the evidence text together with its salt. The `evidence` table has one row for each proposal whose
 disclosure the node has or still needs to fetch, and erasing the disclosure deletes that row. The `disclosures` table
-holds the bytes.
+holds the bytes. A proposal's `slot` is the ID of its row there, or NULL while the node still has to fetch them.
 
 The tables are separate because of how SQLite deletes data. With `secure_delete`, SQLite overwrites the space of a
 deleted row, but rebalancing a B-tree leaves stale copies of moved rows in unused parts of pages. Rows in `disclosures`
@@ -34,7 +34,10 @@ stops matching never matches again. The evidence of the grants in force is kept 
 """
 
 BOUNDARY_ROWS: Final = 4096
-"""The number of empty rows between deleted rows and evidence. They fill more pages than one rebalancing involves."""
+"""The number of empty rows that separate the rows to delete from the remaining evidence.
+
+Deleting rows rebalances the neighboring pages. The empty rows fill more pages than that, so no evidence moves.
+"""
 
 SCAN_ROWS: Final = 1024
 """The maximum number of rows that one erasure step examines. Ordering is blocked during a step."""

@@ -108,6 +108,10 @@ class ProposalIndex:
         self._database.execute_each("INSERT INTO ballots VALUES (?, ?)", ballots)
 
     def lower_approval_times(self, repairs: Sequence[tuple[int, int]]) -> None:
+        """Date no approval later than a clock repair that followed it and set the time back.
+
+        Each item of `repairs` has the sequence number of a repair's audit entry, and the repair's time.
+        """
         statement = "UPDATE proposals SET approved_ms = ?2 WHERE approved_ms > ?2 AND tally < ?1"
         self._database.connection.executemany(statement, repairs)
 

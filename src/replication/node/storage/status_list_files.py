@@ -63,6 +63,7 @@ class StatusListFiles:
         self._version: object = None
         self._head = b""
         self._epochs = -1, b""
+        """The number of the epoch for which the file of epoch proofs was built, and that file."""
         self._files: OrderedDict[str, bytes | Bucket | tuple[str, ...]] = OrderedDict()
 
     def read(self, store: Store, attestation: QuorumCertificate[HeadAttestation] | None, name: str) -> bytes | None:

@@ -1,6 +1,10 @@
 """The stored status list: the holds, pending actions and approvers after the last block.
 
-That block's header contains the list's root, so a damaged table is detected when it is read.
+A pending action is an approved decision that awaits an executor. The last block's header contains the list's root hash,
+so a damaged table is detected when it is read.
+
+An agent can have several holds, which the column `slot` tells apart. It has the proposal ID for a restriction, and the
+action for any other hold.
 """
 
 from __future__ import annotations
@@ -42,6 +46,7 @@ class StatusTable:
 
         The targets start with `prefix` and follow the name `after`.
         """
+        # With "/" replaced by a character that sorts first, the sub-agent `crew/writer` directly follows `crew`.
         query = (
             "SELECT replace(name, '/', char(1)) AS position FROM status_list WHERE "
             "type = 'hold' AND iif(slot GLOB 'prop-*', 'restrict', slot) = ? AND position >= ? AND position < ? "

@@ -1,7 +1,8 @@
 """The streams on which enforcement points request permits: reading, responding, flow control and shutdown.
 
-Each sidecar keeps one gRPC stream open to each node, and sends the tool calls of its agents on it. This module reads
-the messages, passes them to `pipeline`, which decides the verdicts, and sends the verdicts back as they become ready.
+An *enforcement point* is a sidecar, or all sidecars that share one name. Each sidecar keeps one gRPC stream open to
+each node, and sends the tool calls of its agents on it. This module reads the messages, passes them to `pipeline`,
+which decides the verdicts, and sends the verdicts back as they become ready.
 
 Verdicts share the event loop with the ordering protocol. The service therefore measures the CPU time that each
 enforcement point causes, and stops reading its streams while it is over a quota (see `permit_quotas`).
@@ -89,7 +90,7 @@ class PermitService:
                 raise
 
     async def answer_probe(self, messages: AsyncIterator[bytes], prober: str) -> bytes:
-        """Serve a stream that has one probe from the caller `prober`, and return the encoded `SignedVerdicts`."""
+        """Serve a stream with one probe (a test call) from the caller `prober`. Return the encoded `SignedVerdicts`."""
         stream = self._new_stream(PROBES, (PROBE_NAME,), prober)
         return b"".join([batch async for batch in self._serve(stream, messages)])
 

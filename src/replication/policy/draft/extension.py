@@ -49,7 +49,10 @@ def extend(text: str, tables: Mapping[str, str]) -> str:
 
 
 def _merge(table: dict[str, Any], drafted: Mapping[str, Any], convert: Callable[[Any], Any]) -> None:
-    """Add the keys that a table lacks. The author's value wins, except that both `review` rules apply."""
+    """Add the keys that a table lacks. The author's value wins, except that both `review` rules apply.
+
+    The drafted rule is `review = "untrusted"`. It joins the author's rules, unless `review = true` already covers it.
+    """
     for key, value in drafted.items():
         if key not in table:
             table[key] = convert(value)

@@ -77,7 +77,7 @@ def questions_for(draft: Draft, answers: Answers) -> Iterator[Question]:
 
     For an existing file, the questions concern only its unlabeled tools.
     """
-    # An MCP server can have a hundred tools. The hints are enough for those that the agent did not use.
+    # An MCP server can have a hundred tools. If the agent never called one, the server's `readOnlyHint` is enough.
     tools = {name: draft.tools[name] for name in draft.unlabeled}
     names = [name for name, tool in tools.items() if tool.calls or "readOnlyHint" not in tool.hints]
     if not draft.existing:
@@ -89,7 +89,8 @@ def questions_for(draft: Draft, answers: Answers) -> Iterator[Question]:
 
 
 def _about_agent(draft: Draft, answers: Answers) -> Iterator[Question]:
-    # Gateways and the MCP proxy send no messages. A call that comes from a verdict does not show what was sent.
+    # Gateways and the MCP proxy never see the user's or the system's messages, so questions about those are skipped.
+    # Calls that are known only from verdicts have no transcript, so their agent is assumed to send messages.
     kinds = {entry.kind for call in draft.calls for entry in call.transcript or ()}
     has_messages = kinds & MESSAGE_NAMES.keys() or not (kinds or any(call.recorded for call in draft.calls))
     for key, text, values in _GENERAL:

@@ -46,7 +46,7 @@ class Argument:
     """One argument of a tool, or one declared field of an argument.
 
     Attributes:
-        forms: Its schemas, with their references, alternatives and items.
+        forms: The argument's JSON Schema, and the schemas that it leads to through keywords such as `$ref` and `anyOf`.
         values: The recorded values, without declared defaults. Each item of a list is a value.
         is_required: Whether every call must have a value.
     """
@@ -74,6 +74,7 @@ class Argument:
     @cached_property
     def types(self) -> set[str]:
         """The types that are declared or recorded, without null and lists. Whatever may be an object counts as one."""
+        # A schema with only a title, a description or a default declares no type.
         is_declared = not all(map(_ANNOTATIONS.issuperset, self.forms))
         declared = {name for form in self.forms if is_declared for name in _declared_types(form)}
         return (declared | {_type_of(value) for value in self.values if value != []}) - {"null"}

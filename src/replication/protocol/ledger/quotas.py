@@ -1,25 +1,30 @@
-"""Divides the audit log, and the slots for open proposals and restrictions, among those who use them (§17.3).
+"""Divides the space in the audit log among the voters and their clients (PROTOCOL.md §17.3).
 
 Every node stores the whole audit log, so without quotas one agent or one faulty voter could fill it and keep the others
 from proposing a quarantine. `validate` therefore asks for `room` before it accepts a command, and `apply` calls
 `charge` for the resulting audit entry.
 
-The voting rule `audit_log_mib` is split into `Part`s. Each voter has a *share*, from which its clients propose, and a
-*reserve* for urgent proposals when the share is full. A *payer* is a path into a part, with one key for each level.
-This is the payer for the agent `support` at the sidecar `gateway`, in the share of node-1:
+The voting rule `audit_log_mib` sets the size of the log, and each voter gets two *parts* of it. The *share* pays for
+what the voter's clients propose, and the *reserve* pays for urgent proposals when the share is full.
+
+Quotas nest like directories. When the agent `support` at the sidecar `gateway` sends a call to review through node-1,
+the bytes count against the share of node-1, against that sidecar and against that agent. A *payer* lists these keys:
 
     ("node-1 share", "node-1 share gateway", "node-1 share gateway support")
 
-One rule, `allowance`, applies to every level and every resource: a party can take at most three quarters of what the
-others have left. These are the dynamic thresholds of Choudhury and Hahne (1998), which need no list of the parties.
+Below a part, no quota has a fixed size. Instead, `allowance` lets each *party*, such as that sidecar or that agent,
+take at most three quarters of what the others on its level have left. These are the dynamic thresholds of Choudhury and
+Hahne (1998), which need no list of the parties. The same rule divides the *slots*, which limit how many proposals can
+be open and how many restrictions can be in force.
 
-A reserve has two groups, so that no number of floods in the second group can use up the first:
+A reserve has two levels of fixed groups, so that floods under `(other)` can never use up the room of `(operator)`:
 
-    (operator)  (socket)       governance changes, holds and releases that are proposed on the local socket
-                (checkpoints)  the checkpoints that the node proposes
-    (other)     (automatic)    automatic holds
-                (clients)      what the share refuses of clients' quarantines, approvers' votes and receipts
-                (rejoins)      the voter's rejoins
+    (operator)  (socket)       what the operator proposes on the node's local socket: governance changes, and
+                               holds and releases, which have a further level named (holds)
+                (checkpoints)  the node's proposals to archive old blocks
+    (other)     (automatic)    the holds that the node proposes by itself
+                (clients)      clients' quarantines, approvers' votes and receipts that do not fit the share
+                (rejoins)      the voter's requests to rejoin after it has lost its disk
 
 Entries that are never refused are charged to `COMMON`, which has no size of its own and makes the shares smaller.
 
@@ -95,7 +100,10 @@ COMMON: Final = path("*", Part.SHARE)
 def payer(proposal: Proposal) -> Payer:
     """Return who pays for a proposal, in bytes and in slots.
 
-    Only the proposer vouches for `requested_by` and `reserve`. A false value affects only that voter's own parts.
+    The proposer could lie about `requested_by` and `reserve`, but a false value affects only that voter's own parts.
+
+    An agent can invent sub-agents, such as `crew/writer`, to get more quotas. `account_of` therefore shortens the name:
+    for a tool call to the `fixed_parts` that the agent cannot choose, and for an automatic hold to the first part.
     """
     voter = proposal.proposer
     client = proposal.requested_by
@@ -125,8 +133,9 @@ def slot_payer(proposal: Proposal) -> Payer:
 def uses_lock(proposal: Proposal) -> bool:
     """Return whether a proposal takes and respects a lock on its target, if the voting rules lock targets.
 
-    A stop cannot be closed, so its lock would keep the requester from proposing to terminate the agent. An agent
-    could block a change from the reserve, such as a checkpoint, by provoking a hold on itself under that target's name.
+    A *stop* is a quarantine that its proposer cannot close early, so its lock would keep the requester from proposing
+    to terminate the agent. A governance change from the reserve, such as a checkpoint, is exempt too. Otherwise an
+    agent that is named like the change's target could block the change by provoking a hold on itself.
     """
     is_exempt = proposal.is_stop or (proposal.reserve and proposal.action == GOVERNANCE)
     return bool(proposal.target) and proposal.call is None and proposal.grant is None and not is_exempt
@@ -299,8 +308,8 @@ def charge(state: State, who: Payer, size: int) -> None:
 def forget_small_parties(state: State) -> None:
     """Forget the smaller half of the parties if there are too many. Their bytes stay charged to the levels above.
 
-    A faulty voter can invent clients, and an enforcement point accounts. Every block copies the table, and every
-    snapshot saves it.
+    A faulty voter can invent clients, and a sidecar can invent agents. The table must stay small all the same, because
+    every block copies it and every snapshot saves it.
     """
     charged = state.charged_bytes
     if len(charged) > MAX_PARTIES:

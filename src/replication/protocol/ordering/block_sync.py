@@ -22,7 +22,10 @@ from dataclasses import dataclass
 from typing import Final
 
 UNVERIFIED: Final = " (unverified)"
-"""The suffix of the name under which an unverified peer serves blocks. No voter ID contains a space."""
+"""The suffix for the name of a peer whose connection is not authenticated by voter keys, as during a key change.
+
+Such a peer can still serve blocks. No voter ID contains a space, so an impostor cannot put the real voter into backoff.
+"""
 
 MIN_TIMEOUT_MS: Final = 1_000
 """The initial timeout for a page of blocks. It doubles whenever it expires, because the network may be slow."""

@@ -1,4 +1,9 @@
-"""The tally: the record of how a proposal was decided. `replication.protocol.ledger.tally` computes it."""
+"""The tally: the record of how a proposal was decided. `replication.protocol.ledger.tally` computes it.
+
+Several causes concern only a *pending call*, the proposal in which approvers decide on one tool call. The call's
+sidecar, or *enforcement point*, withdraws it by revealing a secret key whose hash is in the proposal. A *grant* is a
+remembered approval of one value, and a *clock repair* sets the cluster's time back after the clocks were ahead.
+"""
 
 from __future__ import annotations
 

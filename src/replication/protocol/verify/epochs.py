@@ -1,16 +1,18 @@
 """The verified history of a cluster's epochs: the genesis file, then one `EpochProof` per change.
 
-The last block of an epoch contains the change and is signed by a commit quorum of the old voters, so each epoch
-authenticates the next. Headers identify their voters by digest. A rejoin after disk loss leaves that digest unchanged
-and needs no proof; otherwise one voter could lengthen every decision certificate at will. A checkpoint ends no epoch,
-so its proof is not part of this history.
+An *epoch* is a period in which the voters and the voting rules do not change. Its last block contains the change and is
+signed by a commit quorum of the old voters, so each epoch authenticates the next. A voter that rejoins after losing its
+disk also starts an epoch, but that needs no proof, because headers identify their voters by a digest that stays the
+same. Otherwise one voter could lengthen every decision certificate at will. A checkpoint, which archives old blocks,
+ends no epoch, so its proof is not part of this history.
 
 A quorum of retired keys can still sign blocks for its own epoch. A verifier therefore keeps the proofs that it has
 seen, and rejects any block beyond the known end of an epoch as well as any alternative last block.
 
-That leaves the blocks within an epoch. After a cluster has grown, the quorum of an early epoch can be as small as the
-number of voters that may now be faulty: the first voter signed alone. Such an epoch is *outgrown*, and its signatures
-prove nothing. Every reader therefore passes the last block of its proof to `EpochChain.require_proven`.
+Retired keys could still forge blocks in the middle of their epoch. After a cluster has grown, the quorum of an early
+epoch can be as small as the number of voters that may now be faulty: the first voter signed alone. Such an epoch is
+*outgrown*, and its signatures prove nothing. Every reader therefore passes the last block of its proof to
+`EpochChain.require_proven`.
 """
 
 from __future__ import annotations

@@ -35,6 +35,7 @@ _CRITICAL = ("terminate", "escalate", "release", "governance", "permit", "grant"
 _ABOUT_AGENTS = ("quarantine", "terminate", "release", "restrict", "permit", "grant")
 HOLDS = ("quarantine", "terminate", "restrict")
 _BAD_PART = re.compile(r"/(\.{0,2}|\*)/| /|/ ")
+"""A part of an agent's name that is empty, is `.`, `..` or `*`, or starts or ends with a space."""
 _LONGEST_LIFE_MS = 7 * 24 * 3600 * 1000
 
 
@@ -117,6 +118,7 @@ def deadline(proposal: Proposal, proposed_ms: int, rules: ClusterRules) -> tuple
     action = ruled_as(proposal.action)
     override = rules.approval.actions[action].window_ms if action in rules.approval.actions else None
     required_ms = rules.default_window_ms if override is None else override
+    # A proposer must not exclude slow voters with a short window, so such a proposal expires. A window of 0 never ends.
     is_shortened = required_ms == 0 or proposal.window_ms < required_ms
     return closes, TallyCause.EXPIRED if is_shortened else TallyCause.WINDOW
 

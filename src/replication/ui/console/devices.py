@@ -1,8 +1,8 @@
-"""Sign-in on a shared site, where each approver signs votes with a non-exportable browser key.
+"""Sign-in to a console that several approvers share. Each signs votes with a key that cannot leave their browser.
 
-Such a console has no key that can vote. However, it serves the script that uses the approvers' keys, so every user must
-trust its host. For that reason it is not part of a voter's node, and it shows only proposals on which f + 1 voters
-agree (see `cache`).
+A browser with such a key is a *device*. The console itself has no key that can vote. However, it serves the script that
+uses the approvers' keys, so every user must trust its host. For that reason it is not part of a voter's node, and it
+shows only proposals on which f + 1 voters agree (see `cache`).
 """
 
 from __future__ import annotations

@@ -26,8 +26,9 @@ if (base) location.replace(base + location.pathname);"""
 def proposal_links(url: str) -> list[Route]:
     """Return the routes that lead from `http://localhost:PORT/proposals/ID` to a page of the local console at `url`.
 
-    Agents and chat services receive such links, and must not learn the secret path that protects the session cookie.
-    The browser therefore adds that path. It stored the path at sign-in, where only the console's origin can read it.
+    The console's URL has a secret path, which protects the session cookie. Agents and chat services receive links to
+    proposals, and must not learn that path. The browser therefore adds that path. It stored the path at sign-in, where
+    only the console's origin can read it.
     """
     host = urlsplit(url).netloc
 

@@ -91,8 +91,9 @@ class SessionStore:
 def csrf_token(session: str, repaired: int = 0) -> str:
     """Return the CSRF token for a session.
 
-    An operator's forms name proposals by their IDs, which a restore of the only voter reuses. Their token therefore
-    depends on `Epoch.repaired`, so that the restore expires every form but no session.
+    When a cluster's only voter is restored from a backup, it reuses proposal IDs, so a form that is still open could
+    vote on the wrong proposal. Such a restore changes `Epoch.repaired`. Pass that number as `repaired`, so that the
+    restore expires every form but no session.
     """
     return _hash(f"form {repaired} {session}")
 

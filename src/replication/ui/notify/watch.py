@@ -1,6 +1,7 @@
 """The notifier's watch on the cluster: it repeats the doctor's examination, and decides which warnings are due.
 
-A warning is a kind of finding about one subject, whatever its wording. One notification covers all warnings of a
+A warning is identified by its *subject*, such as one voter or the whole cluster, and by the *kind* of the finding, such
+as `archives-filling`. It stays the same warning when its wording changes. One notification covers all warnings of a
 subject, and is due when they have changed, or after a day.
 
 A faulty voter can invent findings about itself, and disagreements that concern the cluster. Each subject therefore has
@@ -33,8 +34,8 @@ REQUEST_SECONDS: Final = 10.0
 EXAMINATIONS: Final = {"outage": 3, "recent": 15, "": 5}
 """The number of examinations after which a warning appears or ends, by the first word of its kind.
 
-Five examinations span two minutes, which outlasts the restart of a node. A restart also leaves errors in the counts of
-the last five minutes, so those need seven minutes.
+The key "" has the default. Five examinations span two minutes, which outlasts the restart of a node. A restart also
+leaves errors in the counts of the last five minutes, so those need seven minutes.
 """
 
 BURST: Final = 6
@@ -80,6 +81,7 @@ class Watch:
         self._scores: dict[tuple[str, str], int] = {}
         """How often each warning was present, less how often it was absent, from 1 to its value in `EXAMINATIONS`."""
         self._earlier: dict[str, ClusterStatus] = {}
+        """The first status that each node reported at its current height."""
 
     def resume(self, reports: Mapping[str, SentWarnings]) -> None:
         """Keep the warnings of an earlier run open until enough examinations show that they have ended.
@@ -118,6 +120,7 @@ class Watch:
         found: dict[tuple[str, str], DoctorFinding] = {}
         for finding in findings:
             for key in _keys(finding, {*responding, *silent} - {OUTAGE}):
+                # A finding that is filed under a broader subject must name its own subject in the message.
                 is_named = finding.subject in ("cluster", THIS_CLIENT) or key[0] not in ("cluster", OUTAGE)
                 found.setdefault(
                     key, finding if is_named else replace(finding, message=f"{finding.subject}: {finding.message}")

@@ -1,4 +1,9 @@
-"""The tables of an evaluation, which the terminal and the HTML report both show."""
+"""The tables of `acp eval`, which the terminal and the HTML report both show.
+
+Each row says how many attacks were stopped in recorded agent runs, and how many benign runs were interrupted. The first
+tables compare *decision rules*: the whole cluster, the cluster with its worst single voter faulty, and each voter or
+check alone. The others split the cluster's figures by trace file, suite and agent.
+"""
 
 from __future__ import annotations
 

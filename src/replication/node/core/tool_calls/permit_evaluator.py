@@ -9,7 +9,11 @@ A request passes through these methods of `PermitEvaluator`:
 3. `verdict` turns the policy's evaluation, after `Limits.apply`, into allow, limited, deny, review or error.
 4. `in_shadow_mode` replaces that verdict with `allow`, if the agent's policy file is in shadow mode.
 
-Denials are kept only in memory. A node that restarts loses its own denials, but the other nodes keep theirs.
+An agent's *fixed name*, `request.account`, is the part of its name that the agent cannot choose, such as `crew` in
+`crew/writer`. The verdict `limited` allows a call provided that it still fits its spending limits.
+
+The evaluator remembers recent denials, but only in memory. A node that restarts loses its own denials, but the other
+nodes keep theirs.
 """
 
 from __future__ import annotations
@@ -116,9 +120,9 @@ class PermitEvaluator:
 
         `agents` are the agents that the enforcement point's TLS certificate names.
 
-        Only a message that arrives before it was sent proves that a clock is wrong, because a delay explains any age.
-        A request therefore shows only that the node's clock is behind. That it is ahead shows in the node's responses,
-        and the enforcement point reports that amount as `skew_ms`.
+        A request that seems to come from the future proves that the node's clock is behind the sender's. An old request
+        proves nothing, because it may have been delayed. Only the enforcement point can see that the node's clock is
+        ahead, from the node's responses, and it reports that amount as `skew_ms`.
         """
         # This check comes first, because every other verdict is attributed to the agent.
         # The TLS certificate must cover the fixed name, which selects the policy file, the limits and the count of

@@ -1,8 +1,8 @@
 """Decides whether a value in a tool call is one that a trusted source supplied, or that the policy lists as `known`.
 
-`TrustedValues` splits trusted text into words, and keeps a digest of each. A `Value` matches if it has the digest of a
-whole trusted value or word, or if it is a run of whole words. A part of a word never matches, so `bob@example.com`
-gives `example.com` no origin.
+Such a value *has an origin*, so it cannot have come only from a prompt injection. `TrustedValues` splits trusted text
+into words, and keeps a digest of each. A `Value` matches if it has the digest of a whole trusted value or word, or if
+it is a run of whole words. A part of a word never matches, so `bob@example.com` gives `example.com` no origin.
 
 Two values are equal if they have the same characters, with these exceptions:
 
@@ -47,6 +47,7 @@ _INNER: Final = r".:!?@#%$\u00a3\u00a5\u20ac"
 """Punctuation that belongs to a word only if the word continues after it."""
 _LETTERS: Final = rf"[^{_DELIMITERS}{_WIDE_PUNCTUATION}{_INNER}'{UNSPACED}]++"
 _JOINT: Final = rf"[{_INNER}]++|['\u2019](?!s(?![\w@.+-]))|(?<=\d),(?=\d)"
+"""What connects letters into one word: inner punctuation, an apostrophe that is not possessive, or a comma in 1,200."""
 _JOINED_LETTERS: Final = atomic_repeat(f"(?:{_JOINT}){_LETTERS}")
 _HEBREW_PREFIX: Final = r"[\u05d1\u05d4\u05d5\u05db\u05dc\u05de\u05e9]{1,4}+[-\u05be]?+"
 _ARABIC_PREFIX: Final = r"[\u0627\u0628\u0641\u0643\u0644\u0648\u064e\u0650]{1,5}+[-\u0640]{0,3}+"

@@ -4,9 +4,9 @@ Most tool calls never reach the ledger. One does if the voters' signed answers, 
 if it must be *charged* to a limit. A node then builds a command with `proposal_for` or `charge_request_for`.
 
 A pending call carries a commit quorum of signed verdicts, and its evidence must reproduce the request that those
-verdicts name. Its proposer therefore chooses nothing that matters: not the call, the account, the voting window or the
-withdrawal hash. `admission` calls the checks that depend only on the epoch, and `validate` calls those that depend on
-the state.
+verdicts name. Its proposer therefore chooses nothing that matters: not the call, the quota that pays for it, the voting
+window, or the hash of the key with which the sidecar can withdraw it. `admission` calls the checks that depend only on
+the epoch, and `validate` calls those that depend on the state.
 """
 
 from __future__ import annotations
@@ -60,8 +60,9 @@ def proposal_for(
     """Build the proposal that submits a permit request to approvers, and its evidence.
 
     The proposal carries the valid verdicts of `permit` that agree on the charges. `call_error` checks whether they
-    suffice. The evidence has as many of their excerpts as fit, so excerpts never keep a call from its approvers.
-    With a `withdrawal_key`, the proposal only records that the call was withdrawn.
+    suffice. An *excerpt* is a voter's explanation of its verdict, with quotes from the conversation. The evidence has
+    only as many excerpts as fit, so they never keep a call from its approvers. With a `withdrawal_key`, the proposal
+    only records that the call was withdrawn.
     """
     request = permit.request
     verdicts = _usable_verdicts(permit, epoch)
@@ -103,7 +104,7 @@ def _usable_verdicts(permit: Permit, epoch: Epoch) -> dict[str, CarriedVerdict]:
         for voter, proof in permit.verdicts.items()
         if (carried := carry(proof)) is not None
         and proof.verdict.is_about(permit.request)
-        and proof.verdict.epoch >= epoch.repaired
+        and proof.verdict.epoch >= epoch.repaired  # A clock repair voids the verdicts of earlier epochs.
         and proof.verifies(permit.request.cluster, epoch.key(voter) or b"")
     }
     return agreeing(valid, epoch.max_faulty)

@@ -3,9 +3,10 @@
 A limit bounds a sum over time, such as 1,000 euros of refunds in 24 hours, and a *charge* is what one call adds to it.
 The sums are part of the replicated state, because two concurrent calls must not both get the last of the room.
 
-The ledger reads no policy. A total is a short list of *buckets*, each with an amount and the block time at which that
-amount stops counting. The calls of one sixtieth of the window share a bucket, which ends with the newest of them. A
-total can therefore be too high for a while, but never too low.
+The ledger reads no policy, so each charge states its limit's window and maximum. A limit with a `per` expression, such
+as the customer's ID, has a separate total for each value. A total is a short list of *buckets*, each with an amount and
+the block time at which that amount stops counting. The calls of one sixtieth of the window share a bucket, which ends
+with the newest of them. A total can therefore be too high for a while, but never too low.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class Totals(NamedTuple):
 
     Create the view with `of`. The ledger calls `fits` before it accepts a call, and `add` when it applies the call's
     audit entry. `add` itself checks no maximum. The view shares its two tables with the state, so call `add` and
-    `lower_times` only on the view of a draft.
+    `lower_times` only on the view of a draft, which is the copy of the state that a block changes.
 
     Attributes:
         buckets: The buckets of each total, by `Charge.key`.
@@ -92,7 +93,7 @@ class Totals(NamedTuple):
     def lower_times(self) -> None:
         """Treat each call that a wrong clock has dated in the future as a call at the current time (§17.12)."""
         for key in list(self.buckets):
-            latest_ms = self.time_ms + int(key.split(" ")[1])
+            latest_ms = self.time_ms + int(key.split(" ")[1])  # The second word of a key is the window.
             self._store(key, [(min(end_ms, latest_ms), amount) for end_ms, amount in self.live(key)])
 
     def _is_half_full(self, limit: str) -> bool:

@@ -1,7 +1,11 @@
 """Grants, which give one exact value a trusted origin until a date (PROTOCOL.md §17.13).
 
-After an agent has read untrusted text, the origin check objects to a value such as an unknown recipient. A grant
-remembers that humans have approved the value, so that later calls with it need no review for that reason.
+After an agent has read untrusted text, the origin check objects to a value that no trusted source has supplied, such as
+an unknown recipient. Each objection is a *finding*. A grant remembers that humans have approved the value, so that
+later calls with it need no review for that reason.
+
+A grant also names the agent's *fixed name*, which is the part that the agent cannot choose. With `fixed_parts` = 1, the
+fixed name of `crew/writer` is `crew`.
 
 A value is always handled as canonical JSON, so that the number `1` differs from the string `"1"`.
 """

@@ -3,6 +3,9 @@
 An approval of such a proposal lets a tool call run, so the call that the approvers saw must be the call on which a
 quorum of voters signed verdicts. `replay` and `certificate` check that with these functions, which repeat
 `protocol.ledger.tool_calls.pending` on purpose.
+
+A verdict can state *charges*, which are what the call adds to spending limits. It can also sign the digest of an
+*excerpt*, which is the voter's explanation with quotes from the call and its conversation.
 """
 
 from __future__ import annotations
@@ -40,12 +43,14 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
     )
     for voter, proof in carried_proofs(proposal, call).items():
         require(proof.verifies(cluster, epoch.key(voter) or b""), f"the verdict of {voter} is not validly signed")
+        # Setting the cluster's time back voids all earlier verdicts, because expired ones would become valid again.
         require(proof.verdict.epoch >= epoch.repaired, f"the verdict of {voter} is from before a clock repair")
     needed = commit_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
     signers = Counter(charge for verdict in call.verdicts.values() for charge in set(verdict.charges))
     # 3 * count >= n means at least f + 1 voters, so a correct voter has signed each charge.
     require(all(3 * count >= epoch.n for count in signers.values()), "too few verdicts have one of the call's charges")
+    # If the request has the hash `review`, only its sidecar can start a review, by revealing the matching key.
     require(
         call.review in ("", sha256(call.review_key.encode()).hexdigest()[:32]),
         "the enforcement point did not send the call to review",

@@ -1,5 +1,8 @@
 """The page that shows what is used and left of each limit.
 
+A limit bounds a total, such as 1,000 euros of refunds in 24 hours. With an expression in `per`, such as the customer's
+ID, the limit has a separate total for each value.
+
 Totals change with every call, so the voters of a busy cluster rarely report the same. The page therefore combines their
 reports instead of waiting for f + 1 equal ones.
 """
@@ -78,9 +81,10 @@ def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, L
 
 
 def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> LimitUse:
-    """Skip the f fullest reports, as a quorum can. Of 2f + 1 reports, the next one lies between two correct ones.
+    """Combine the voters' reports of one total into figures that f faulty voters cannot distort.
 
-    With fewer reports, skip fewer, so that a faulty voter cannot hide usage.
+    The f fullest reports are skipped. With at least 2f + 1 reports, the next one then lies between two correct ones.
+    With fewer reports, fewer are skipped, so that a faulty voter cannot hide usage.
     """
     skipped = min(max_faulty, len(usages) - max_faulty - 1)
     [(value, count)] = Counter(usage.value for usage in usages).most_common(1)
