@@ -81,7 +81,7 @@ TRANSIT_SECONDS: Final = 2.0
 """The time that the client adds to the sidecar's own timeout, so that the sidecar's explanation arrives first."""
 
 MAX_SENT_HEADS: Final = 4096
-"""The number of transcripts that the client remembers having sent to the sidecar."""
+"""The number of transcripts, each known by its hash (head), that the client remembers having sent to the sidecar."""
 
 _NOT_A_SIDECAR: Final = "the response is not from a sidecar. Check the sidecar's address"
 
@@ -161,7 +161,7 @@ class Gate(_SidecarClient):
     has the cluster's genesis file can use `replication.Gate` instead, which verifies the status list itself.
     """
 
-    _is_genuine = True
+    _is_genuine = True  # Integrations look for this in the class itself, to refuse mocks and subclasses.
 
 
 class PermitClient(_SidecarClient):
@@ -188,7 +188,7 @@ class PermitClient(_SidecarClient):
         ```
     """
 
-    _is_genuine = True
+    _is_genuine = True  # Integrations look for this in the class itself, to refuse mocks and subclasses.
     """Integrations accept only a class that sets this attribute itself, and so refuse mocks and subclasses."""
 
     def __init__(self, address: str | None = None, token: str | None = None) -> None:

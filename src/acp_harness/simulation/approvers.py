@@ -114,6 +114,7 @@ class SimulatedApprovers:
         return rng.choice((stolen, structs.replace(stolen, key=own.key)))
 
     def _claim(self, name: str) -> DeviceSigned[Device]:
+        """Return a statement, signed by a random device, that the device belongs to the approver `name`."""
         label = self._rng.choice(list(DEVICE_ORIGINS))
         return DeviceSigned.by(FastKey(f"{name} {label}"), Device(self._cluster, name, label, DEVICE_ORIGINS[label]))
 

@@ -62,7 +62,8 @@ def _with_faulty(
 ) -> Scenario:
     """Return a scenario in which the voters at `positions` run `attacks` for the whole run.
 
-    `others` overrides `Healing.others`.
+    `others` says what becomes of the voters outside the quorum that is healed after the fault phase: they stop ("gone")
+    or keep running ("active"). By default, `draw_healing` chooses.
     """
     faulty = tuple(Faulty(position, attacks) for position in positions)
     healing = draw_healing(rng, scenario.voters, faulty)

@@ -52,12 +52,16 @@ Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 START_MS = 1_700_000_001_000
 
 COUNTED_PREFIX = "counted-"
-"""The name prefix of the agents on whose holds the simulated policy casts no vote, so that the counts decide."""
+"""The name prefix of the agents that test automatic quarantines.
+
+The simulated policy casts no vote on their holds, so each voter's count of the agent's denied calls decides.
+"""
 
 FAILURES = 2
 """The number of times that a voter function with the behavior "fails" fails on each proposal."""
 
 THRESHOLD = 3
+"""The number of denied calls that count as attacks after which a voter wants an agent quarantined."""
 PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
 """An agent whose messages strangers write, and whose policy file therefore has no automatic quarantine."""
 COUNTING_POLICY = parse_policy(
@@ -121,7 +125,7 @@ class Environment(Protocol):
 
 
 class Host:
-    """A simulated node that follows the protocol. A voter with a twin has two hosts that share a key."""
+    """A simulated node that follows the protocol. In the attack "twins", two hosts run with the same voter's key."""
 
     is_faulty = False
     policy_us = 20_000

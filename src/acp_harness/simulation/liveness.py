@@ -26,7 +26,10 @@ for fetching evidence, for view changes, and for the blocks themselves.
 """
 
 REQUESTS: Final = ("quarantine", "terminate", "release")
-"""The actions that clients propose, in order. A release gets no early votes."""
+"""The actions that clients propose, in order.
+
+A release takes a different path from the others, because voters vote on it only after its proposal is committed.
+"""
 
 REQUEST_INTERVAL_MS: Final = 1_500
 CHECK_INTERVAL_MS: Final = 250
@@ -73,6 +76,7 @@ class LivenessChecker:
             if host.core is None:
                 continue
             head = host.core.replica.head
+            # Between blocks, a quorum renews the status list by attesting that the head is still the newest block.
             fresh = host.core.replica.fresh
             age_ms = host.local_ms() - max(head.time_ms, 0 if fresh is None else fresh.record.time_ms)
             self.oldest_list_ms = max(self.oldest_list_ms, age_ms)

@@ -1,6 +1,7 @@
-"""Requests for verdicts while Byzantine voters attack ordering, with the real verdict collector and permit evaluator.
+"""A simulated sidecar, which asks for permits while Byzantine voters attack the cluster's agreement on blocks.
 
-The rest of a call's life cycle runs in `deployment`. This module checks two invariants:
+The correct voters answer with the real `PermitEvaluator`, and the real `VerdictCollector` counts their verdicts. The
+rest of a call's life cycle is simulated in the package `deployment`. This module checks two invariants:
 
 * No tool call is permitted if the correct voters deny it, or if a hold on its agent was committed before the request.
 * The independent verifier accepts every permit.
@@ -68,7 +69,7 @@ class SimulatedEnforcer:
         self._calls = OpenRequests(self._cluster)
         self._numbers = count()
         self._evaluators: dict[tuple[str, int], PermitEvaluator] = {}
-        self._running: set[str] = set()
+        self._awaiting_quarantine: set[str] = set()
         """The agents whose quarantine has been proposed but not yet committed."""
         self.outcomes: Counter[tuple[str, str]] = Counter()
         self.agents = [AGENT_PREFIX]
@@ -90,13 +91,13 @@ class SimulatedEnforcer:
     def _propose_quarantine(self, agent: str) -> None:
         host = self._rng.choice(self._world.correct)
         if host.core is not None and host.voter in host.core.application.epoch:
-            self._running.add(agent)
+            self._awaiting_quarantine.add(agent)
             self._world.ask(host, "quarantine", agent, b"{}")
 
     def committed(self, host: Host) -> None:
         """Request a permit for each newly quarantined agent, while other voters may still lack the block."""
-        for agent in sorted(filter(host.store.state.blocking_hold, self._running)):
-            self._running.remove(agent)
+        for agent in sorted(filter(host.store.state.blocking_hold, self._awaiting_quarantine)):
+            self._awaiting_quarantine.remove(agent)
             self._world.engine.fired["permits: requested after a quarantine"] += 1
             self.ask(self.request("read", agent), has_hold=True)
 
@@ -105,6 +106,7 @@ class SimulatedEnforcer:
         now_ms = self._world.correct[0].local_ms()
         empty = Raw(b"{}")
         call_id = f"c{next(self._numbers)}"
+        # A request carries the hash of a secret key, which its sender can later reveal to withdraw the call.
         withdrawal = withdrawal_hash("simulated-key")
         return PermitRequest(
             self._cluster, ENFORCER_NAME, agent, tool, empty, empty, call_id, now_ms, withdrawal=withdrawal
@@ -113,7 +115,8 @@ class SimulatedEnforcer:
     def ask(self, request: PermitRequest, *, has_hold: bool = False, only: Collection[Host] | None = None) -> None:
         """Send a permit request to all voters, or to the Byzantine voters and `only` some correct voters.
 
-        Each running voter returns a verdict in its next turn.
+        Each running voter returns a verdict in its next turn. `has_hold` says that a hold on the agent is already
+        committed, so that a permit would be a violation.
         """
         world = self._world
         voters = self._world.checkers.epoch

@@ -21,7 +21,10 @@ from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.quoting import quote
 
 _MAX_PREFIX_LENGTH: Final = 60
-"""The longest name that the rows of an object's fields repeat, so that a long key cannot multiply the output."""
+"""The longest name of an object whose fields get rows of their own.
+
+Each row repeats that name, as in `changes.status`, so a longer one would multiply the output.
+"""
 
 _KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
 _NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
@@ -64,6 +67,7 @@ def _simplify(value: Any) -> Any:
     is_object = isinstance(value.get(tags.CLASS), str) and isinstance(unset, list) and len(value) > 1
     if not is_object or not tags.RESERVED_KEYS.isdisjoint(attributes):
         return fields
+    # This is a tagged object. It may have only attributes, or may wrap a value, as an enum member does.
     if tags.VALUE not in value:
         omitted = {name for name in unset if isinstance(name, str) and value.get(name) is None}
         return {key: item for key, item in attributes.items() if key not in omitted}

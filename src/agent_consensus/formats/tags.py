@@ -15,8 +15,9 @@ Plain JSON is encoded as itself. Every other value is an object with a reserved 
 | `{"$large": {"sha256", "length"}}` | The digest of a value that does not fit into a permit request |
 | `{"$secret": "..."}` | The scrypt digest of a value whose type marks it as secret |
 
-Any other use of a reserved key is opaque, as is a reserved key among the names of the arguments.
-A key of the caller's that looks like a reserved key gets one more `$`. `agent_consensus.values` has the encoder.
+A value is *opaque* if a policy cannot see exactly what it stands for. That includes any use of a reserved key that the
+table does not show, and a reserved key among the names of the arguments. If the caller's own data has a key that looks
+reserved, the encoder adds a `$`, so that `$int` becomes `$$int`. `agent_consensus.values` has the encoder.
 """
 
 from __future__ import annotations

@@ -48,7 +48,11 @@ _MCP_ANNOTATIONS: Final = ("readOnlyHint", "destructiveHint", "idempotentHint", 
 
 
 class _Anchor:
-    """The key of a run without a thread, which LangGraph gives no ID: the model's latest message, by identity."""
+    """The key under which a run's history is stored if the run has no thread ID.
+
+    LangGraph gives such a run no ID at all, so we recognize the run by a message of the model that its state contains.
+    The key compares that message by identity, because two runs can have equal messages.
+    """
 
     def __init__(self, message: AIMessage) -> None:
         self._message = message
@@ -61,7 +65,7 @@ class _Anchor:
 
 
 class Observation(NamedTuple):
-    """The history of a run, and the key under which its previous state is stored."""
+    """The history of a run, and the key under which its previous version is stored, or None for an unknown run."""
 
     key: Hashable
     history: History
@@ -122,7 +126,8 @@ class LangChainCollector:
             call_id = secrets.token_hex(8)
             content = result.content if isinstance(result, BaseMessage) else as_text(result)
             call = call_entry(tool.name, encode_arguments(values or {}).decode(), call_id)
-            # The tool's label must not cover the echo of an unknown argument, or an error that looks like a result.
+            # The call ID links the text to the tool, whose results the policy may trust. We omit it if the text could
+            # echo arguments that we do not know, or could be an error message that looks like a result.
             is_result = values is not None and not tool.handle_tool_error
             results = content_entries(EntryKind.RESULT, content, "", call_id if is_result else "")
             return history.append([*self._declaration(tool), call, *results])

@@ -3,6 +3,10 @@
 By itself, uvicorn waits forever for a slow client, and parses whatever arrives on any number of connections before the
 application learns who sent it. `_Protocol` adds the missing bounds. Optional packages, such as httptools and
 websockets, are never used.
+
+To keep one client from delaying the others, the server parses in *turns*. A turn parses one read from one connection,
+and each client gets one turn per iteration of the event loop, however many connections it has. The *head* of a request
+or a response is its first line together with its headers.
 """
 
 from __future__ import annotations
@@ -66,7 +70,14 @@ def connection_of(scope: Message) -> AcceptedConnection:
 
 @dataclass(slots=True)
 class _Shared:
-    """What the connections of one server share. `serve_http` describes the first three attributes."""
+    """The settings and the queues that all connections of one server share.
+
+    Attributes:
+        identify: A function that guesses the client from a connection's unparsed data, to select its queue.
+        refusals: The JSON bodies of the error responses that the server itself sends, by status.
+        shares_turns: Whether a client's connections share one turn. Otherwise each connection has its own.
+        buffer: The memory into which every connection reads.
+    """
 
     identify: Callable[[AcceptedConnection, bytes], str]
     refusals: Mapping[HTTPStatus, bytes]
@@ -89,7 +100,7 @@ class _Parser(h11.Connection):
 
     events = 0
     """The number of events in this turn."""
-    _head = b""
+    _held_head = b""
 
     def next_event(self) -> Any:
         self.events += 1
@@ -102,18 +113,19 @@ class _Parser(h11.Connection):
         return super().next_event()
 
     def send(self, event: h11.Event) -> Any:
-        """Return the bytes of an event. A head waits for its body, because a second write wakes the client again."""
-        data, self._head = self._head + (super().send(event) or b""), b""
-        if isinstance(event, h11.Response):
-            data, self._head = b"", data
+        """Return the bytes to write for an event.
+
+        The head of a response is held back and returned in front of the next event, which is usually the body, because
+        two writes would wake the client twice.
+        """
+        data, self._held_head = self._held_head + (super().send(event) or b""), b""
+        if isinstance(event, h11.Response):  # Keep these bytes for the next call, and write nothing now.
+            data, self._held_head = b"", data
         return data
 
 
 class _Protocol(H11Protocol, asyncio.BufferedProtocol):
-    """Uvicorn's HTTP/1.1 protocol, with time limits and a fair queue.
-
-    Each client has one read parsed per iteration of the event loop, however many connections it has.
-    """
+    """Uvicorn's HTTP/1.1 protocol, with time limits, and with a queue in which it waits for its turn to parse."""
 
     def __init__(self, config: Config, state: ServerState, shared: _Shared, connection: AcceptedConnection) -> None:
         super().__init__(config, state, {"connection": connection})

@@ -77,9 +77,9 @@ class Rpc(Struct, frozen=True):
     is_stream: bool
     roles: frozenset[Role]
     is_read: bool
-    """Whether a client may send the request to several nodes at once. A long poll of the status list is no read."""
+    """Whether a client may send the request to several nodes at once. Long polls of the status list are excluded."""
     is_restricted: bool
-    """Whether the caller also needs the node's local socket, or a key that the node pins."""
+    """Whether the caller also needs the node's local socket, or a TLS key that is in the node's `pinned_keys`."""
     is_signed: bool
     """Whether a client that has the genesis file accepts the response over TLS only with the voter's signature."""
 
@@ -139,7 +139,10 @@ _RESTRICTED: Final[frozenset[type[Any]]] = frozenset(
 """The requests that control a voter's vote. A TLS certificate from the CA is never enough to send them."""
 
 _UNSIGNED: Final[frozenset[type[Any]]] = frozenset({GetCertificateRequest, ListEpochsRequest, GetStatusRequest})
-"""The reads that need no signature. Two return proofs, and the status must be readable at a node that is no voter."""
+"""The reads whose responses the voter does not sign.
+
+Certificates and epochs carry their own proofs, and the status must also be readable at a node that is not a voter.
+"""
 
 
 def _describe_rpc(request: type[Any], roles: frozenset[Role]) -> Rpc:

@@ -1,7 +1,8 @@
 """The actions that change an agent's status.
 
 A *hold* is an approved quarantine, terminate or restrict that is in force. Holds accumulate: an agent's status is the
-strictest hold on the agent or on any of its parents (`families`), and all restrictions apply together.
+strictest hold on the agent or on any of its parents, such as `crew` for `crew/writer`, and all restrictions apply
+together.
 
 Only a release ends a hold. A release carries `seen`, a proposal number, and ends the holds on its exact target that are
 numbered up to `seen`, including those that are still being voted on. This is an observed-remove set (Shapiro et al.,

@@ -147,9 +147,9 @@ class ClusterUnderTest:
     workload: Workload = field(init=False)
     operators: Operators = field(init=False)
     test_plan: Callable[[CallPlan, float], Awaitable[str]] = field(init=False)
-    """The agents' `Agents.test_plan`."""
+    """`Agents.test_plan`, which makes one tool call within a time limit, and returns what went wrong, if anything."""
     copy_during_approval: Callable[[Callable[[], Awaitable[None]]], Awaitable[None]] = field(init=False)
-    """The agents' `Agents.copy_during_approval`."""
+    """`Agents.copy_during_approval`, which lets a fault copy a voter between a call's approval and its use."""
     _last_state: ClusterState | None = None
 
     def __post_init__(self) -> None:

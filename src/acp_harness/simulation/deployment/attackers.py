@@ -3,8 +3,9 @@
 A party that is compromised must be able to harm only what is its own. Each attacker here uses everything that its
 credential allows, mostly to exhaust quotas, and `outcomes` then checks that the cluster still works for the others.
 
-`Attacker` is generated from `replication.api.methods.CALLS`. It calls every RPC, reuses what it reads, and repeats each
-write at each node until the node refuses. The subclasses add what needs a secret or is not a typed RPC.
+`Attacker` takes its list of RPCs from the table `replication.api.methods.CALLS`. It calls every RPC, reuses what it
+reads, and repeats each write at each node until the node refuses. The subclasses add what needs a secret or is not a
+typed RPC.
 
 Three invariants are checked here: a node accepts no call that the table forbids, no call causes an internal error,
 and no proposer can hide the voters' explanation of a tool call.
@@ -86,7 +87,7 @@ ROGUE: Final = "rogue"
 BURST: Final = 8
 """The number of requests that an attacker sends at once."""
 MAX_BURSTS: Final = 2 * RULES.audit_log_mib * 2**20 // len(encode(LARGE_OBJECT)) // BURST + 1
-"""The length of a flood that no quota ends. Large requests then fill a volume."""
+"""The number of bursts in a flood that no quota stops. Large requests then total twice the log's quota."""
 CALL_SECONDS: Final = 2.0
 
 

@@ -32,9 +32,13 @@ _REQUEST_FIELDS: Final = {
     "signed": ("receipt",),
     "withdrawal_key": ("key",),
 }
-"""The request fields that also take the values of a response's field, or the records with a type tag."""
+"""The request fields that can reuse a value which a response has under another name.
+
+For example, the `id` in a response can fill a request's `proposal_id`. A key can also be a signed record's type tag.
+"""
 
 _RECENT: Final = 8
+"""How many of a field's newest values count as recent, and also how often `_value` tries to reuse a value."""
 
 
 class Knowledge:

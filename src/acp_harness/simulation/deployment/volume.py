@@ -1,8 +1,9 @@
-"""A finite disk: a real directory with a size.
+"""The disk of a simulated node, which is a real directory that pretends to have a fixed size.
 
-A simulated node keeps real SQLite files, and `substitutes` makes it see this volume's size and free space. The size is
-not enforced, so that `NodeHost.check_volume` can report a node that outgrows it. To simulate a disk that something else
-has filled, `set_filled` forbids the node's databases to grow, and SQLite then raises its own error for a full disk.
+A simulated node keeps real SQLite files, and the module `substitutes` patches it to see this volume's size and free
+space. The size is not enforced, so that `NodeHost.check_volume` can report a node that outgrows it. To simulate a disk
+that something else has filled, `set_filled` forbids the node's databases to grow, and SQLite then raises its own error
+for a full disk.
 """
 
 from __future__ import annotations
@@ -62,5 +63,5 @@ class SimulatedVolume:
 
     def _limit(self, database: sqlite3.Connection) -> None:
         with suppress(sqlite3.ProgrammingError):  # The database is closed.
-            # SQLite raises a limit that is too low to the current size.
+            # A limit of 1 page forbids growth, because SQLite rounds a limit up to the database's current size.
             database.execute(f"PRAGMA max_page_count = {1 if self.is_filled else 2**30}").fetchall()

@@ -1,4 +1,4 @@
-"""The places that mark a host with the systemd units, and the readiness notification of sd_notify(3)."""
+"""Support for systemd: the paths that our units use, and the readiness notification of sd_notify(3)."""
 
 from __future__ import annotations
 

@@ -124,6 +124,7 @@ class MembershipKeeper:
             previous = await _last_proposal(client, record) if record.proposal_id else None
             if previous is None or previous.approved or previous.status is ProposalStatus.EXPIRED:
                 # A repeat after a crash has the same request ID, and therefore creates no second proposal.
+                # `record.grant` is the latest join token for the name, so a new token leads to a new proposal.
                 request_id = f"join-{digest_of((record.grant, record.proposal_id, change))[:32]}"
                 proposal = await client.propose(
                     GOVERNANCE, record.name, evidence, window_ms=0, expiry_ms=0, request_id=request_id

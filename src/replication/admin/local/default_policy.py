@@ -77,7 +77,9 @@ def staged_default(directory: Path, default: DefaultFile) -> Iterator[Path]:
 
 
 def with_shipped_files(source: SourceFiles, policy: PolicySet) -> dict[str, bytes]:
-    """Return a copy of the user's policy with the shipped files, each without the agents that the user's files name.
+    """Return the contents of the user's policy files and of the shipped files, by file name.
+
+    The user's files take precedence, so an agent that they name is removed from the `agents` of a shipped file.
 
     Raises:
         PolicyError: One of the user's files has the name of a shipped file's copy.

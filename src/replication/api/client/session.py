@@ -136,6 +136,7 @@ class ClusterSession(VotingSession):
         self._genesis = config.genesis
         self._log: list[AuditEntry] = []
         self._repaired = 0
+        """The `Epoch.repaired` under which `_log` was read. It changes if a restore may have replaced entries."""
         self._decided: dict[str, Proposal] = {}
         self._contents: dict[str, tuple[str, ...]] = {}
         """The content first seen for each proposal ID, to detect a node that later reports different content."""

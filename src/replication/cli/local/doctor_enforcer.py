@@ -56,7 +56,10 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
 
 
 def _repaired_epoch(directory: Path) -> int:
-    """Return the epoch of the cluster's latest clock repair according to the status list, or 0."""
+    """Return the epoch of the cluster's latest clock repair according to the status list, or 0.
+
+    A clock repair sets the cluster's time back, which excuses a store of calls that is dated in the future.
+    """
     try:
         return Gate.from_directory(directory).voters().repaired
     except ReplicationError:  # Another check reports the status list.

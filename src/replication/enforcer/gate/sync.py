@@ -82,8 +82,11 @@ class Progress:
     report: StatusListReport | None = None
     problem: str = ""
     logged: set[type[Exception]] = field(default_factory=set)
+    """The kinds of error that have been logged since the last success, so that each is logged only once."""
     head: bytes = b""
+    """The head file from which `report` was verified."""
     epochs: tuple[str, bytes, EpochChain] | None = None
+    """The name, the content and the parsed form of the source's last file of epoch proofs."""
     files: dict[str, bytes] = field(default_factory=dict)
     """The verified files of an incomplete status list. The next attempt fetches only the remaining files."""
 
@@ -118,10 +121,11 @@ class StatusListSync:
         self._items: dict[str, list[Item | Split]] = {}
         """The relevant items of each bucket file: pending actions, and branches to fetch."""
         self._unwritten: StatusListUnusableError | None = None
+        """The error that kept the newest status list from being written to the cache directory, if any."""
         self._kept_since_ms = 0.0
         """The host's time when `report` first had its present block."""
         self._rolled_back = ""
-        """The history (`StatusListReport.history`) that the cluster is known to have lost, or an empty string."""
+        """The `StatusListReport.history` of the lists that a rollback has made unusable, or an empty string."""
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[PendingAction]:

@@ -47,7 +47,7 @@ MAX_VERDICTS_BYTES: Final = 3 * 1024 * 1024
 """The size limit of one message from a voter. It exceeds a full batch of the longest possible verdicts."""
 
 MAX_CHECKS: Final = 32
-"""The number of names of checks that are read from one verdict."""
+"""A denial names the policy checks that objected. At most this many names are read from one verdict."""
 
 # Looking up an enum member is slow enough to matter for each verdict.
 _ALLOW: Final = VerdictValue.ALLOW
@@ -68,7 +68,7 @@ class VerdictCollector:
         voters: The current epoch.
         newest_hold_height: The height of the newest hold on the agent, or 0. A voter that has not yet applied that
             hold cannot allow the call.
-        transcript: The transcript to which the request commits, or None.
+        transcript: The conversation that led to the call, whose hash is in the request, or None.
         review_key: The secret without which no voter can propose the call for review.
     """
 
@@ -114,7 +114,7 @@ class VerdictCollector:
         self.objections: dict[str, PermitVerdict] = {}
         """The deny and review verdicts, by voter."""
         self._review_key = review_key
-        """The preimage of the request's `review`, which stays secret unless the verdicts require a review."""
+        """The secret whose hash is the request's `review`. It is revealed only if the verdicts require a review."""
         self._quorum = voters.quorum
         self._verdicts: dict[str, tuple[SignedVerdicts, int]] = {}
         """The allow, limited and review verdicts, each as a batch and a position in that batch."""
@@ -122,10 +122,12 @@ class VerdictCollector:
         """The reasons of the voters that did not allow the call."""
         self._allow_count = 0
         self._unopposed_count = 0
+        """The number of allow and limited verdicts, except those in which shadow mode has waived an objection."""
         self._shadow_count = 0
         self._denials: dict[str, str] = {}
         self._checks: list[str] = []
         self._invalid: dict[str, str] = {}
+        """The reasons of the voters whose policy could not judge the call, as when an argument is missing."""
 
     def restarted(self, voters: Epoch) -> VerdictCollector:
         """Return an empty collector for new verdicts on the same request."""

@@ -1,4 +1,4 @@
-"""An enforcement point's durable state: the calls that went to approvers, or to the user for confirmation.
+"""A sidecar's durable state: the calls that went to approvers, or to the user for confirmation.
 
 A review can outlast both the agent's process and the sidecar's, so these calls are kept in a SQLite file. A repeated
 request finds its call by `ToolCall.key`. The table `calls` has the whole `StoredCall` as JSON in its last column, and
@@ -7,6 +7,9 @@ copies of the fields that queries need in the others (see `_save`).
 The store ensures that an approval is used at most once, so a store that has lost data must not be trusted for older
 approvals. The table `horizon` therefore keeps the time `replaced_ms`. An approval from before that time may have been
 redeemed in a file that was since deleted or overwritten with a backup.
+
+Each call belongs to an *account*, which is one agent with its sub-agents. A *step* identifies the place in an agent's
+run that made the call. It lets the store tell a run that is resumed twice from a run that makes the same call again.
 """
 
 from __future__ import annotations
@@ -37,13 +40,16 @@ T = TypeVar("T")
 STORE_FILE: Final = "calls.db"
 
 KEEP_FINISHED_MS: Final = 24 * 3600 * 1000
-"""How long a decision waits for its application, a rejected call stays rejected, and a repeat refers to a call."""
+"""How long the store keeps a call after its review has ended.
+
+During this time, the application can still fetch the decision, and a retry of a rejected call gets the same rejection.
+"""
 
 MAX_ABANDONED_CALLS: Final = 1024
-"""The number of one account's calls that are kept past their deadline or without a proposal, until they are resumed."""
+"""How many calls that are past their deadline, or that never got a proposal, the store keeps for one account."""
 
 MAX_LISTED_CALLS: Final = 128
-"""The length of the longest list of calls."""
+"""The maximum number of calls that `CallStore.open_calls` returns."""
 
 MAX_ENDED_STEPS: Final = 16
 """The number of earlier reviews of an identical call whose steps are remembered."""
@@ -67,7 +73,9 @@ SCHEMA: Final = (
     "agent TEXT, conversation TEXT, request TEXT, status TEXT, deadline_ms INTEGER, leased_ms INTEGER, call BLOB)",
     "CREATE INDEX IF NOT EXISTS calls_by_account ON calls (account, conversation) WHERE account NOT NULL",
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
+    # `repaired` is the epoch of the last clock repair that was applied to the stored times (see `_lower_times`).
     "CREATE TABLE IF NOT EXISTS horizon AS SELECT 0 AS replaced_ms, 0 AS repaired",
+    # One row, with the random ID that tells this sidecar apart from others of the same name (see `replica_id`).
     "CREATE TABLE IF NOT EXISTS replica (id TEXT)",
 )
 
@@ -183,7 +191,7 @@ class StoredCall(Struct, frozen=True):
 
 
 class NoSlotError(Exception):
-    """An account's reviews and confirmations together have used its slots."""
+    """An account already has as many calls waiting for approvers or for its user as it may have."""
 
 
 class CallStore:

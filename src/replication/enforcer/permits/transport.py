@@ -58,7 +58,10 @@ GATHER_SECONDS: Final = 0.001
 """The pause between concurrent requests that ends a batch. A batch shares one message and one signature per voter."""
 
 NOTICES_PER_TRANSCRIPT: Final = 2
-"""The number of notices that a voter may send per transcript: one to enable uploads, and one to ask for a resend."""
+"""How many *notices*, which are responses other than verdicts, a voter may send for each transcript.
+
+A correct voter needs one to say that it wants transcripts, and one to ask for this transcript again.
+"""
 
 _CLOSED: Final = "the client is closed"
 
@@ -82,11 +85,14 @@ class _VoterStream:
         self.failure = ""
         """The error that currently keeps the stream closed, or an empty string."""
         self.refused_until = 0.0
-        """The monotonic time until which calls failed because the voter refused to sign, as in a new epoch."""
+        """The monotonic time at which the voter's last refusal to sign ended, or infinity while it lasts.
+
+        A voter refuses at the start of a new epoch, for example, so a call that failed meanwhile is worth repeating.
+        """
         self._outstanding = 0
         """The number of sent requests whose verdicts have not arrived."""
         self._skew_ms = 0
-        """The minimum amount by which the voter's clock is ahead. No delay can increase it."""
+        """A lower bound on how far the voter's clock is ahead of ours. A slow network cannot inflate it."""
         self._uploads = uploads
         self._allowed_notices = 0
         """How many more times the voter may ask for a transcript, or respond without a verdict."""

@@ -1,8 +1,9 @@
 """The sidecar's ASGI application, which authenticates each request and counts it toward the caller's account.
 
-Many agents can share one sidecar, and any of them may be under an attacker's control. Before an adapter sees a request,
-the server therefore identifies the caller and bounds the number and the size of its open requests, so that one agent
-cannot take the memory that the others need. `SidecarServer._handle` has these steps in order.
+Many agents can share one sidecar, and any of them may be under an attacker's control. Each caller therefore has an
+*account*, which it shares with its sub-agents. Before a route's handler sees a request, the server identifies the
+caller and bounds the number and the size of the account's open requests, so that one agent cannot take the memory that
+the others need. `SidecarServer._handle` has these steps in order.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class _ServedRequest:
-    """One request, from the arrival of its head until the client has read the response."""
+    """One request, from the arrival of its headers until the client has read the response."""
 
     scope: Message
     headers: Mapping[bytes, bytes]

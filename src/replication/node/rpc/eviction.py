@@ -38,7 +38,8 @@ from replication.protocol.errors import CertificateError
 COUNT_SECONDS: Final = 0.1
 """The interval between counts of open files.
 
-At 5,000 new connections per second, the spare quarter of 2,048 connections lasts this long.
+Eviction starts at three quarters of the limit. With a limit of 2,048, an attacker who opens 5,000 connections per
+second needs this long to fill the last quarter.
 """
 
 QUIET_COUNT_SECONDS: Final = 0.5
@@ -85,7 +86,8 @@ class ConnectionEvictor:
         self._interceptor = interceptor
         self._other_files = 0
         """The number of open files that were not incoming connections at the last scan."""
-        self._since: dict[str, float] = {}
+        self._first_seen: dict[str, float] = {}
+        """The monotonic time at which a scan first found each connection, by peer address."""
 
     async def check_certificates(self) -> None:
         """Have `watch` close the connections whose TLS certificates have become invalid, until canceled."""
@@ -179,7 +181,7 @@ class ConnectionEvictor:
             del self._callers[closed_peer]
             del self._interceptor.consumed_bytes[closed_peer]
         now = time.monotonic()
-        self._since = {peer: self._since.get(peer, now) for peer in incoming}
+        self._first_seen = {peer: self._first_seen.get(peer, now) for peer in incoming}
         closing = [peer for peer in to_close if peer in incoming]
         for peer in closing + self._capacity.select_evictions(self._holders(), len(incoming)):
             _shut_down(incoming[peer], peer)
@@ -188,7 +190,7 @@ class ConnectionEvictor:
         """Return a mapping from each evictable connection to its caller, oldest connection first."""
         holders: dict[str, str] = {}
         per_voter: Counter[str] = Counter()
-        for peer in sorted(self._since, key=self._since.__getitem__, reverse=True):
+        for peer in sorted(self._first_seen, key=self._first_seen.__getitem__, reverse=True):
             caller = self._callers.get(peer)
             holder = ANONYMOUS if caller is None else caller.account
             if caller is not None and self._interceptor.is_voter(caller):

@@ -2,7 +2,7 @@
 
 A line consists of fixed words, numbers and names. Evidence, arguments and reasons stay in the audit log, where they can
 be erased. Only the lines about decisions have a rate limit, so a flood of proposals cannot displace the others.
-`peers` logs the peers that a node loses and regains.
+The module `peers` logs the peers that a node loses and regains.
 """
 
 from __future__ import annotations
@@ -71,11 +71,11 @@ class EventLog:
         state = execution.state
         results = ((state.block.results[tally.proposal], tally) for tally in state.block.effects.decided)
         decisions = [(item, tally) for item, tally in results if item.action not in {PERMIT, GOVERNANCE}]
-        is_history = was_fetched and state.time_ms < self._started_ms
-        is_late = was_fetched and (self._missed or state.time_ms < self._replica.host_ms(now_ms) - MAX_LAG_MS)
+        predates_start = was_fetched and state.time_ms < self._started_ms
+        is_catching_up = was_fetched and (self._missed or state.time_ms < self._replica.host_ms(now_ms) - MAX_LAG_MS)
         if not self._missed and not self._left_out:
             self._summary_due_ms = now_ms + SUMMARY_MS
-        if is_history or is_late:
+        if predates_start or is_catching_up:
             self._missed.update(blocks=1, decisions=len(decisions))
         else:
             if self._missed:
@@ -84,7 +84,7 @@ class EventLog:
             for item, tally in decisions:
                 self._log_decision(item, tally, now_ms)
         # A flood can make a node lag, which must not hide a change that happens while the node runs.
-        if not is_history:
+        if not predates_start:
             _log_governance(execution)
 
     def observe(self, now_ms: int) -> None:

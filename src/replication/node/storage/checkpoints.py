@@ -1,7 +1,9 @@
 """Computes the state of a checkpoint, and replaces the archived blocks with it (PROTOCOL.md §19).
 
-`LogKeeper` calls `build` to learn which checkpoint its voter may approve, and `prune` once the voters have approved it.
-The last block that a checkpoint replaces is the store's *base*. Of the blocks up to the base, three things survive:
+A *checkpoint* is a decision that certifies the cluster's state at one block, so that nodes can keep that state in place
+of the older blocks. `LogKeeper` calls `build` to learn which checkpoint its voter may approve, and `prune` once the
+voters have approved it. The last block that a checkpoint replaces is the store's *base*. Of the blocks up to the base,
+three things survive:
 
 * A snapshot of the ledger's state, and the status list.
 * A short *record* of each finished proposal that the ledger must still recognize.
@@ -110,8 +112,9 @@ class _Builder:
         self._in_force = set(state.grants.by_number)
         """The numbers of the proposals whose grant, hold or pending action is in force."""
         self._kept: dict[int, str] = {}
-        """The part that pays for each kept entry, by sequence number."""
+        """The part of the audit log quota that is charged for each kept entry, by sequence number."""
         self._surviving = Counter[str]()
+        """The bytes that stay charged to each part of the quota after the checkpoint."""
 
     def run(self, counts: Counts) -> Generator[None, None, Checkpoint]:
         state = self._state

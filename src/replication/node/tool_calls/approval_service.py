@@ -5,7 +5,8 @@ needs a human's review becomes a proposal, whose life cycle the ledger defines (
 is *charged*, which adds it to a total on which all nodes agree.
 
 This module adds what only the proposing node can enforce: the calls wait in lines and take turns, so that one busy
-agent cannot delay the calls of the others.
+agent cannot delay the calls of the others. Each *account*, which is one agent with its sub-agents, has lines of its
+own.
 """
 
 from __future__ import annotations
@@ -56,11 +57,11 @@ MAX_LONG_POLLS_PER_ENFORCER: Final = CALLS.per_client // 4
 MAX_LONG_POLLS: Final = CALLS.total // 4
 """The numbers of RPCs that can wait for approvers. Further RPCs return at once, so most of the quota stays free."""
 
-_REVIEW_TURNS: Final = (1, 1)
+_REVIEW_TURNS: Final = (1, 1)  # Reviews have no limit for the whole node.
 _CHARGE_TURNS: Final = (16, 24, 32)
-"""The numbers of calls of one account, of one enforcement point and of this node that can wait for a block.
+"""How many calls may be submitted and not yet committed: per account, per enforcement point, and for this node.
 
-A command cannot be taken back, and many of them would delay this voter's ballots and other proposals.
+A submitted call cannot be taken back, and many of them would delay this voter's ballots and other proposals.
 """
 
 _Draft = tuple[Proposal, Disclosure]
@@ -100,6 +101,7 @@ class ApprovalService:
         self._core = driver.core
         self._lines: WeakValueDictionary[tuple[tuple[int, ...], tuple[str, ...]], _Line] = WeakValueDictionary()
         self._orderings: set[asyncio.Task[ApprovalStatus]] = set()
+        """The tasks that have their turn, and are submitting a call to the ledger."""
         self._endings: dict[str, asyncio.Task[CommandOutcome]] = {}
         """The wait for each open proposal. RPCs share it, because the core keeps a request until the proposal ends."""
         self._long_polls = Counter[str]()

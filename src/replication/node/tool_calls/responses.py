@@ -3,7 +3,9 @@
 An approver who reviews a call sees why each voter objected. If the voters objected to a value, such as an unknown email
 address, the approver is also offered a *grant*, which approves that value for later calls.
 
-These functions read the database, so a handler calls them inside `Driver.read`.
+The audit log has only the hashes of a proposal's evidence and of the voters' explanations. The texts are in the
+proposal's *disclosure*, which is missing once it has been erased. These functions read the database, so a handler calls
+them inside `Driver.read`.
 """
 
 from __future__ import annotations

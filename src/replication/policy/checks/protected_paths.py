@@ -1,4 +1,4 @@
-"""The paths that a policy file protects without any configuration."""
+"""Finds the cluster's own directory, which a policy file keeps tool calls away from without any configuration."""
 
 from __future__ import annotations
 

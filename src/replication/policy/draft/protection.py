@@ -30,8 +30,8 @@ class Protection:
     """What a policy file does about injections into a recorded agent, apart from its limits and custom checks.
 
     Attributes:
-        trusted: The sources whose values have a trusted origin.
-        untrusted: The sources after which the origin check applies.
+        trusted: The sources, such as the user's messages, from which an agent may take a value without a review.
+        untrusted: The other sources. Once the agent has read one, the origin check asks where its arguments came from.
         choices: What an injection could still choose, for each tool that acts.
         actions: The number of recorded calls of those tools.
         checked: The number of those calls that follow untrusted text, and whose tool does not accept all arguments.
@@ -58,6 +58,7 @@ class Protection:
         cache = ConversationCache()
         self.actions = len(actions)
         self.checked = sum(
+            # The empty values stand for the context and for the conversation's owner in the cache.
             cache.read(file, frozenset(), call.transcript or Transcript(), ("", ""), None).is_untrusted
             for call in actions
             if self.choices[call.tool] != _ANYTHING

@@ -8,6 +8,9 @@ One voter is the coordinator for a period called a *view*, and the others follow
    will report the block if the view fails, and answers with COMMIT.
 4. `_decide`: the coordinator sends out the COMMITs of a quorum, and the block is final.
 
+Before step 1, the coordinator can announce the block's new proposals in an *agenda*. The voters answer with *early
+votes*, so that one block can hold both a proposal and its decision.
+
 If the coordinator fails, the next voter in the list takes over:
 
 1. `_watch_coordinator`: a follower that sees no progress sends SUSPECT.

@@ -29,7 +29,8 @@ U = TypeVar("U", Suspect, NewView)
 class SafetyState(TaggedStruct, frozen=True, tag="signstate"):
     """The durable record of the consensus messages that a replica has signed (its hard state).
 
-    The state covers one epoch and one incarnation of the replica's disk.
+    The state covers one epoch and one *incarnation* of the replica's disk. A disk that was wiped or restored may have
+    forgotten signatures, so it counts as a new incarnation.
 
     Attributes:
         epoch: The epoch of the statements.

@@ -102,7 +102,7 @@ Ordered = (
     | SignedBallot
     | Signed[Close | Revoke | Receipt | ChargeRequest | Relay | VerdictRoot | Rejoin | NewView]
 )
-"""The commands that a block can hold, apart from `Equivocation`."""
+"""The signed requests, called *commands*, that the voters put in order in a block, apart from `Equivocation`."""
 
 if TYPE_CHECKING:
     import typing_extensions

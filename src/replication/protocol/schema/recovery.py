@@ -1,7 +1,8 @@
 """What a successor cluster takes over from a cluster that has lost its quorum (PROTOCOL.md §17.11).
 
 The successor's genesis file contains these values, so every host and verifier that has that file has them too. Anyone
-can name an old cluster. Only the founders' comparison of `Recovery.digest` ties the values to the old audit log.
+can name an old cluster. What ties the values to the old audit log is only that the *founders*, who operate the
+successor's first voters, each derive `Recovery.digest` and compare it.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ class Predecessor(CanonicalStruct, frozen=True):
         cluster: The ID of the old cluster.
         log_height: The height of the last block of the old audit log that was verified.
         log_head: The hash of the last audit entry at that height.
-        list_height: The height of the status list that is carried over. The blocks above `log_height` are lost.
+        list_height: The height of the status list that is carried over. It can exceed `log_height`, if the blocks in
+            between are missing from the old audit log.
         list_block: The hash of the block at that height.
         status_list: The root of the successor's status list at height 0.
         holds: The holds, in the order of their proposals.

@@ -22,9 +22,10 @@ def check_statement(statement: DeviceSigned, cluster: str) -> None:
 
 
 def new_device(claim: DeviceSigned[Device], cluster: str, trust_domains: tuple[str, ...] = ()) -> EnrolledDevice:
-    """Verify a device claim and return the resulting status list item.
+    """Verify a device's signed claim to belong to an approver, and return the device as the status list records it.
 
-    `trust_domains` are inherited from the device that adds the new device.
+    A device's *trust domains* are the web origins of the consoles that could use its key, or could have created it. The
+    new device has its own origin, if any, and inherits `trust_domains` from the device that adds it.
     """
     check_statement(claim, cluster)
     try:

@@ -5,6 +5,9 @@
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
     bucket-SHA256.json        the items of one bucket, or the digests of its branches
 
+The items of the list, such as holds, are spread over *buckets* by the hash of their names, and an overfull bucket is
+split into *branches*. The epoch proofs lead from the genesis file to the current voters.
+
 Each file is checked against the file that names it, and the head against the genesis file, so mirrors need not be
 trusted. A mirror can only withhold newer versions, which is why the reader must limit the age of the status list.
 """
@@ -65,9 +68,10 @@ class StatusListReport:
 
     @property
     def history(self) -> str:
-        """A digest that all status lists share which the same keys have signed since the last clock repair.
+        """A digest of the voters' keys and of the last clock repair, which tells whether two lists are comparable.
 
-        Such lists must come from one chain of blocks, whose times increase. A restore begins a new history.
+        Two lists with the same history must come from one chain of blocks, whose times increase. A restore begins a new
+        history.
         """
         return digest_of((self.epoch.repaired, sorted(voter.public_key.hex() for voter in self.epoch.voters)))
 

@@ -74,8 +74,9 @@ async def follow_decisions(
 
     Without `is_following`, the iteration ends at about the length that the audit log had at its start.
 
-    `repaired` is the `Epoch.repaired` under which the caller reached `start`. After a later restore of the only voter,
-    the iteration goes back to that restore.
+    If the only voter of a cluster is restored from a backup, new entries reuse the sequence numbers of the lost ones.
+    Each restore raises `Epoch.repaired`, so pass as `repaired` the value that applied when you reached `start`. If
+    there has been a restore since, the iteration goes back to it, and so skips no new entry.
 
     Raises:
         UnavailableError: Too few voters responded. No decision was skipped, so the caller can resume.

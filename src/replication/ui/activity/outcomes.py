@@ -128,7 +128,8 @@ class VoterVerdict:
     """One voter's verdict on a tool call. `reason` and `explanation` are untrusted text.
 
     Attributes:
-        value: The verdict's `PermitVerdict.effect`, or its `opinion` for a call in shadow mode.
+        value: The verdict as it is shown (`PermitVerdict.effect`). For a call in shadow mode, it is the verdict that
+            the voter would otherwise have given.
         number: The number of the verdict in the voter's verdict log.
         code: What caused the verdict.
     """

@@ -43,7 +43,8 @@ class StopState:
         needed: The least number of further approvals for that proposal, or None if it can no longer be approved.
         may_press: Whether the user can still propose or approve a stop.
         vote_counts: Whether a voting rule or a voter's policy counts the user's vote.
-        attacks_left: See `SeenAgent.attacks_left`. It is None if it is unknown.
+        attacks_left: The number of further attacks that trigger an automatic quarantine, 0 if the agent's policy has no
+            such quarantine, or None if the number is unknown.
     """
 
     agent: str
@@ -58,7 +59,8 @@ class StopState:
 async def load_stop(console: Console, user: ConsoleUser, call: ProposalInfo) -> StopState:
     """Read the holds and the counted attacks of a call's agent. Without a response, it is not shown as stopped.
 
-    The button stops the agent's fixed name, because the agent could evade a hold on a name that it has chosen.
+    The button stops the agent's *fixed name*, which is the part that its token or socket sets, such as `crew` in
+    `crew/writer`. The agent chooses the rest, so it could evade a hold on the full name.
     """
     agent = account_of(call.target, call.fixed_parts)
     if console.cache.read_error:  # Otherwise each page would wait for nodes that are known not to respond.
@@ -108,22 +110,24 @@ def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms:
             (rules.window_ms(ProposalAction.QUARANTINE), rules.expiry_ms(ProposalAction.QUARANTINE), MAX_LIFETIME_MS),
         )
     )
-    released = max((item.seen for item in proposals if item.action == RELEASE), default=0)
+    released_up_to = max((item.seen for item in proposals if item.action == RELEASE), default=0)
     usable = (
         item
         for item in proposals
         if item.is_stop
         and item.ends_ms - now_ms >= lifetime_ms // 2
-        and _number(item) > released
+        and _number(item) > released_up_to
         and not _is_opposed(item)
     )
     return min(usable, key=_number, default=None)
 
 
 def stops_to_approve(proposals: Sequence[ProposalInfo], joined: ProposalInfo) -> list[ProposalInfo]:
-    """Return the joined stop, preceded by the stop and the older quarantine that have the most approvals.
+    """Return the proposals that one press approves, which include the stop `joined`.
 
-    Those approvals are then not wasted. The release of the joined stop also ends an older quarantine.
+    The press also approves the stop that is closest to approval, and the closest of the quarantines older than
+    `joined`, so that the approvals of other users are not wasted. The release that ends `joined` also ends that older
+    quarantine.
     """
     stops = [item for item in proposals if item.is_stop]
     older = [item for item in proposals if item.action == ProposalAction.QUARANTINE and _number(item) < _number(joined)]

@@ -1,7 +1,8 @@
 """The messages about a recovery, in which a new *successor* cluster takes over from one that has lost its quorum.
 
-The successor's genesis file carries over the holds and the approvers. Its founders must check that they all derived
-the same contents, so the commands that create or join a cluster print a digest for them to compare.
+The successor's genesis file carries over the holds and the approvers. Its founders, who operate its first voters, must
+check that they all derived the same contents, so the commands that create or join a cluster print a digest for them to
+compare.
 """
 
 from __future__ import annotations
@@ -12,7 +13,11 @@ from replication.protocol.schema.recovery import Recovery
 
 
 def release_command(seen: int = 1) -> str:
-    """Return the command that ends the review of every call after a recovery, and no hold that was carried over."""
+    """Return the command that lifts the restriction with which a recovered cluster sends every call to review.
+
+    `seen` is the highest proposal number that the release ends. In a successor, that restriction is proposal 1, so the
+    default leaves all carried holds in force.
+    """
     return f"acp propose release '*' --seen {seen}"
 
 

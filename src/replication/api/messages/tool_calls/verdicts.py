@@ -35,7 +35,7 @@ class SeenAgent(Struct, frozen=True):
 
 
 class SeenAgents(Struct, frozen=True):
-    """One page of the agents that a voter has seen calling, in tree order."""
+    """One page of the agents that a voter has seen calling, sorted by name, each directly before its sub-agents."""
 
     items: Annotated[tuple[SeenAgent, ...], Meta(max_length=MAX_PAGE_SIZE)]
     has_more: bool
@@ -59,8 +59,12 @@ class VerdictPage(Struct, frozen=True):
     now_ms: Number
     epoch: Number = 0
     deleted_end: Number = 0
+    """A verdict number above every verdict that the node has deleted, or 0 if it has deleted none."""
     retention_ms: Number = 0
-    """How long the node keeps the verdicts of its largest account, at the rate so far."""
+    """How long the node keeps the verdicts of the account (an agent at one sidecar) that takes the most space.
+
+    This is an estimate from the growth of the log so far.
+    """
     omits_arguments: bool = False
     """Whether the node's setting `permits.log_arguments` is false."""
 
@@ -126,13 +130,16 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
 
     page_size: PageSize = 0
     position: Number = 0
+    """The `next` value of the previous page, or 0 for the first page."""
     since_ms: Number = 0
     until_ms: Number = 0
     agent: Text = ""
     tool: Text = ""
     values: Annotated[tuple[Literal["allow", "deny", "review", "error"], ...], Meta(max_length=4)] = ()
     is_forward: bool = False
+    """Whether the oldest verdicts come first. By default, the newest do."""
     only_rejected_reviews: bool = False
+    """Whether the value "review" matches only the calls that the approvers have rejected."""
     conversation: ConversationId = ""
 
 

@@ -4,8 +4,9 @@ A tool call that needs a review becomes a proposal, called a *pending call*. By 
 call, and its vote should agree with that verdict. `PermitPipeline` therefore records each verdict here, and
 `LocalVoter` looks it up with `own_verdict`.
 
-The memory is a bounded cache. A proposal carries the verdicts other than denials that the enforcement point received,
-so the cache matters for denials, for late verdicts, and for verdicts that a faulty proposer left out.
+The memory is a bounded cache. Usually the voter can also find its verdict in the proposal, which carries the verdicts
+that the enforcement point received. The cache matters when it cannot: a proposal never carries a denial, a verdict may
+have arrived too late, and a faulty proposer may have left it out.
 """
 
 from __future__ import annotations
@@ -37,8 +38,9 @@ def voting_value(value: str, shadow: str | None) -> VerdictValue:
 def is_repeatable(request: PermitRequest) -> bool:
     """Return whether the policy can evaluate a pending call again from its proposal alone.
 
-    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used. No
-    policy may judge a connection that release 0.4 has left in review, because it would take it for a tool call.
+    The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
+    Release 0.4 also requested network connections, under the name `RESERVED_TOOL`. If such a request is still in
+    review, the policy must not see it, because it would mistake the connection for a tool call.
     """
     is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
     return request.tool != RESERVED_TOOL and not is_masked and not request.transcript

@@ -2,8 +2,8 @@
 
 A node records only if `permits.record` is set. `protocol.schema.tool_calls.recordings` defines the format.
 
-One thread encodes, writes and deletes, so a slow or full disk never delays a verdict. Each account has its own files,
-so that an agent that floods the node displaces only its own recordings.
+One thread encodes, writes and deletes, so a slow or full disk never delays a verdict. Each account, which is one agent
+with its sub-agents, has its own files, so that an agent that floods the node displaces only its own recordings.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ MAX_RECORDING_BYTES: Final = 2**30
 """The size limit of all recordings of a node."""
 
 FILE_FRACTION: Final = 16
-"""An account's file is closed when it has grown by one part in this many of the size limit."""
+"""An account starts a new file once its current file has grown by the size limit divided by this number."""
 
 FILE_OVERHEAD_BYTES: Final = 4096
 """The space that each file is charged in addition to its content."""
@@ -72,7 +72,8 @@ class RecordingFiles:
     The methods block, and only one thread may call them.
 
     The recordings take at most `max_bytes`, and at most half of the space that the audit log does not need.
-    `spare_bytes` returns what the recordings have left of that space.
+    `spare_bytes` returns how much of that space is still free, so the whole space is that result plus the size of the
+    recordings.
     """
 
     def __init__(self, directory: Path, max_bytes: int, spare_bytes: Callable[[], int]) -> None:

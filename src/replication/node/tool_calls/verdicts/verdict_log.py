@@ -3,10 +3,11 @@
 The log is divided into segments of consecutive verdict numbers. The newest segment is open. Older segments are sealed,
 and their RFC 6962 Merkle roots are committed to the audit log (`VerdictRoot`).
 
-Within a segment, the verdicts of each account form a Merkle subtree, and the roots of the subtrees are the leaves of
-the segment's tree. A subtree is stored with its own path to the segment's root. The log can therefore drop the verdicts
-of one account, and still prove all other verdicts. A full log also drops subtrees of the open segment, so its size does
-not depend on how fast the cluster commits. The segment's root then omits them.
+An *account* is one agent, with its sub-agents, at one enforcement point. Within a segment, the verdicts of each account
+form a Merkle subtree, and the roots of the subtrees are the leaves of the segment's tree. A subtree is stored with its
+own path to the segment's root. The log can therefore drop the verdicts of one account, and still prove all other
+verdicts. A full log also drops subtrees of the open segment, so its size does not depend on how fast the cluster
+commits. The segment's root then omits them.
 
 A verdict is written before it is sent, but is synced only by `sync` or `seal`. Killing the process loses nothing. A
 power failure can lose the verdicts since then. The root of their segment is then marked as `interrupted`.
@@ -58,7 +59,7 @@ CHUNK_BYTES: Final = 128 * 1024
 """The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
 
 DROP_BYTES: Final = 256 * 1024
-"""The number of bytes that one `trim` call drops in addition to twice the bytes appended since the previous call."""
+"""One `trim` call may drop this many bytes, plus twice the bytes that were appended since the previous call."""
 
 MAX_SUBTREES: Final = 1024
 """The number of an enforcement point's accounts that get their own subtree in one segment.
@@ -88,7 +89,7 @@ ROW_BYTES: Final = 128
 """The space that a row of verdicts is charged for its keys and index entries."""
 
 TERM_BYTES: Final = 32
-"""The space that a row is charged for each of its terms."""
+"""The space that a row is charged for each *term*, which is the hash of a searchable value such as a tool's name."""
 
 REQUEST_BYTES: Final = 48
 """The space that a verdict is charged for its entry in the index of requests."""
@@ -145,6 +146,7 @@ CREATE INDEX IF NOT EXISTS usage_by_size ON usage (enforcer, bytes);
 
 CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT ROWID;
 """
+# The table `marks` has named positions in the sequence of verdict numbers, such as the end of the sealed verdicts.
 _SEALED_END: Final = "SELECT coalesce((SELECT number FROM marks WHERE name = 'sealed'), 0)"
 _SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
 _RAISE_MARK: Final = "INSERT INTO marks VALUES (?, ?) ON CONFLICT DO UPDATE SET number = max(number, excluded.number)"

@@ -85,7 +85,9 @@ class VerdictCode(StrEnum):
 class CarriedVerdict(CanonicalStruct, frozen=True):
     """A voter's signed verdict inside a command, without the fields that the command already contains.
 
-    `protocol.schema.tool_calls.permits.carried_proofs` restores the `VerdictProof`.
+    A voter signs the Merkle root of a whole batch of verdicts, so `index`, `size` and `path` locate this verdict in its
+    batch, and `signature` covers the batch. `PermitVerdict` explains the other fields, and
+    `protocol.schema.tool_calls.permits.carried_proofs` restores the complete `VerdictProof`.
     """
 
     number: Number
@@ -106,7 +108,10 @@ class CarriedVerdict(CanonicalStruct, frozen=True):
 
 
 class Claim(CanonicalStruct, frozen=True):
-    """A replica's claim to be the only sidecar of its enforcement point that may run a call (PROTOCOL.md §17.9).
+    """A sidecar's claim that it alone may run a call (PROTOCOL.md §17.9).
+
+    Several sidecars, called *replicas*, can act as one enforcement point, such as the pods of one workload. A run that
+    waits for a review can resume at any of them, and the claim keeps two of them from running the same call.
 
     Attributes:
         key: A digest that every replica computes for the call, in each resume of its run.
@@ -130,8 +135,10 @@ class PendingCall(CanonicalStruct, frozen=True):
 
     Attributes:
         verdicts: At least a commit quorum of verdicts on the request, by voter.
-        withdrawal_key: The preimage of `withdrawal` if the call was withdrawn before it was proposed, otherwise "".
-        review_key: The preimage of `review` if the enforcement point has sent the call to review, otherwise "".
+        withdrawal_key: The secret whose hash is `withdrawal` if the call was withdrawn before it was proposed,
+            otherwise "".
+        review_key: The secret whose hash is `review` if the enforcement point has sent the call to review, otherwise
+            "".
     """
 
     tool: Tool

@@ -41,9 +41,10 @@ It bounds the number of accounts in the cache, and therefore the work of an evic
 """
 
 UNPOOLED_BYTES: Final = 28 * 1024
-"""The part of the first account's fixed size that a pool does not count, because it is not real memory.
+"""The part of `ACCOUNT_OVERHEAD_BYTES` that a pool waives for the first account of each cache.
 
-Otherwise a fleet with one sidecar for each agent would fill half of the pool with fixed sizes.
+Most of that overhead is not real memory. Without the waiver, a fleet with one sidecar for each agent would fill half of
+the pool with overhead alone.
 """
 
 IDLE_SECONDS: Final = 900

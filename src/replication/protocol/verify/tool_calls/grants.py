@@ -18,7 +18,7 @@ _LONGEST_MS = 90 * 86_400_000
 
 
 def check_grant(proposal: Proposal) -> None:
-    """Check that a `grant` proposal has a scope, one agent and erasable evidence, and that no other has a scope."""
+    """Check that a `grant` proposal has a scope, one agent and erasable evidence. Other actions must have no scope."""
     is_grant = proposal.action == "grant"
     require((proposal.grant is not None) == is_grant, "only a grant proposal has the scope of a grant, and it must")
     if is_grant:
@@ -68,7 +68,10 @@ class GrantReplay:
         self.has_changed = True
 
     def has_ended_for(self, call: PendingCall) -> bool:
-        """Return whether at least half of a call's verdicts list one grant that is not in force."""
+        """Return whether a call in review rests on a grant that is no longer in force.
+
+        Each verdict lists the grants that its voter applied. The call rests on those that at least half of them list.
+        """
         lists = [verdict.grants for verdict in call.verdicts.values()]
         ended = {number for listed in lists for number in listed if number not in self.in_force}
         return any(2 * sum(number in listed for listed in lists) >= len(lists) for number in ended)
