@@ -60,12 +60,19 @@ _vote = supplied.{function}
 def vote(proposal):
     return _vote(proposal) if proposal.target.startswith({prefix!r}) else {otherwise!r}
 """
-"""The module that shows a supplied voter function only the samples, so that it cannot upset the plan of the run."""
+"""The source of a module that wraps the user's voter function.
+
+The function sees only the *samples*, which are proposals that the workload makes for it. All other proposals get a
+fixed answer, because the run depends on their outcome.
+"""
 
 OWN_AGENT: Final = "acp-harness"
 
 OWN_POLICY: Final = f'agents = ["{OWN_AGENT}"]\ntools.probe.reads = true\n'.encode()
-"""The policy file for the harness's own call, which tests reviews and holds if limits cover all supplied calls."""
+"""The policy file for a call that the harness adds if every supplied call is denied or counts toward a limit.
+
+The tests of reviews and holds need a call that is neither.
+"""
 
 BUILT_IN_POLICY: Final = b"""
 [tools.read_ticket]
@@ -107,7 +114,7 @@ class CallInputs:
         files: The files that the harness has composed, by name, or none if the policy runs unchanged.
         approves_proposals: Whether the policy approves the workload's proposals, so that no client must vote on them.
         has_built_in_policy: Whether the voters have `BUILT_IN_POLICY` and `BUILT_IN_LIMIT`.
-        has_function: Whether a supplied voter function votes on the workload's samples.
+        has_function: Whether the user has supplied a voter function (see `VOTER_MODULE`).
     """
 
     policy: PolicySettings

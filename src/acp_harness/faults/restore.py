@@ -42,6 +42,7 @@ ROLLBACK_WORDS: Final = ("rolled back", "acp node restore")
 """What the error of a call must say while the gate is closed because of a rollback."""
 
 SEVERITY: Final = (AgentStatus.ACTIVE, AgentStatus.RESTRICTED, AgentStatus.QUARANTINED, AgentStatus.TERMINATED)
+"""The statuses of an agent, from the mildest to the strictest."""
 
 
 class _StepTimeoutError(Exception):
@@ -76,7 +77,10 @@ async def run_restored(old: ClusterRun, last: LastState, log: FaultLog, inputs: 
 
 
 class _Restore:
-    """The steps from the loss to the operator's release of the restriction on all agents."""
+    """The steps of one restore, from the loss of the directory until the agents can work again.
+
+    `acp node restore` places a restriction on all agents, so the last step is the operator's release of that hold.
+    """
 
     def __init__(self, old: ClusterRun, run: ClusterRun, last: LastState, log: FaultLog) -> None:
         self._run = run
@@ -105,15 +109,15 @@ class _Restore:
             (self._snapshot / self._node.voter).rename(self._node.node_dir.path)
             self._node.node_dir.log.write_bytes(node_log)
             await self._run_from_snapshot(lost_height, [blocked.call, *self._approved_calls])
-            seen = await self._restore()
+            restriction_number = await self._restore()
         else:
-            seen = await self._restore(backup_file(self._cluster, self._node.voter))
+            restriction_number = await self._restore(backup_file(self._cluster, self._node.voter))
             self._node.node_dir.log.write_bytes(node_log)
         self._node.release(fault.kind)
         async with self._step("the sidecar did not restrict all agents after the restore"):
             await self._run.agents.wait_for_status("never-held", AgentStatus.RESTRICTED)
         async with self._step("the restored voter did not answer calls and release its holds"):
-            await self._check_restored(blocked, seen)
+            await self._check_restored(blocked, restriction_number)
         return lost_statements
 
     async def _run_from_snapshot(self, lost_height: int, calls: Sequence[ToolCall]) -> None:

@@ -1,6 +1,7 @@
 """The conversion between transcripts and messages in the OpenAI chat format.
 
-Recordings and traces have this format. `collection.providers` builds on it to read the messages of applications.
+A *transcript* is the conversation that led to a tool call, as the list of entries that voters read. Recordings and
+traces store it in the chat format. `collection.providers` builds on this module to read an application's messages.
 
 | Message | Entries |
 |---|---|
@@ -97,7 +98,7 @@ def entries_of_tool(declaration: object) -> list[TranscriptEntry]:
     }
     is_mcp = kind == "mcp" or outer.get("mcp") or fields.get("mcp") or "inputSchema" in fields
     present = {key: value for key, value in declared.items() if value is not None}
-    # A pin must not depend on a server's key order.
+    # A policy file can pin an MCP declaration by its digest, which must not depend on the server's key order.
     text = _json(present, "a tool declaration", sort_keys=bool(is_mcp))
     return [TranscriptEntry(EntryKind.MCP_DECLARATION if is_mcp else EntryKind.DECLARATION, text, name)]
 

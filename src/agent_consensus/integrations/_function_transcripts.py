@@ -39,6 +39,7 @@ UserSource = str | Sequence[str] | Callable[[], str | Sequence[str]]
 
 UNSEEN_CONTEXT: Final = gap("the text that the framework adds to the messages")
 UNSEEN_RUN: Final = gap("the calls and results after the user's last message")
+"""A *gap* is a transcript entry that tells the voters that the model has seen content which the transcript lacks."""
 
 _collectors: Final = weakref.WeakKeyDictionary[Any, Collector]()
 """The collector of each permit client. All functions of one agent and conversation share a history."""
@@ -94,13 +95,14 @@ class FunctionTranscripts:
         description = inspect.getdoc(function) if inspect.isroutine(function) else None
         self._declaration = declaration(tool, description, schema if defaults else None)
         self._defaults = [self._declaration] if any(schema["properties"].values()) else []
-        """What a transcript from another source lacks: the declaration, if it states any default."""
+        """The entries to add to a transcript from source 1 or 2: the function's declaration, if it states a default."""
 
     def current(self, conversation: str) -> Transcript | None:
         """Return the transcript for a call that starts now."""
         if not self._collector.is_enabled:
             return None
         if self._messages is None:
+            # Inside another protected tool, continue its transcript (source 2). Otherwise use source 3.
             outer = running_tool.get()
             if outer is None:
                 return self._collector.exchanges(self._key(conversation), [*self._user_entries(), self._declaration])
@@ -124,7 +126,8 @@ class FunctionTranscripts:
     def recorder(self, conversation: str, values: Mapping[str, Any]) -> Callable[[Any], Any]:
         """Record a call that starts now, unless another source contains it, and return its `record` function.
 
-        A generator or a canceled call records no result, but can store a value that a trusted tool later returns.
+        The call is recorded before it runs, because a generator or a canceled call never records a result. Such a call
+        may still have stored a value that a trusted tool later returns.
         """
         if not conversation or not self._collector.is_enabled or self._messages is not None or running_tool.get():
             return lambda result: result

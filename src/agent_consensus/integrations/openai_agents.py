@@ -73,7 +73,10 @@ __all__ = ["OpenAIPermitHooks"]
 AnyAgent = TypeVar("AnyAgent", bound=Agent[Any])
 
 MAX_HANDOVERS: Final = 1024
-"""The number of an agent's permits that can await their invocation. A forgotten call requests another permit."""
+"""The number of permits that an agent keeps between their request and the SDK's invocation of the tool.
+
+Beyond that number, the oldest is dropped, and its call requests another permit when it is invoked.
+"""
 
 POSITION_KEY: Final = "acp_position"
 """The key in `RunContextWrapper.tool_input` that holds a `_RunPosition`. The SDK saves that attribute in `RunState`."""

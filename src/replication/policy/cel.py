@@ -97,13 +97,18 @@ _LINEAR: Final = frozenset((
 ))  # fmt: skip
 """The operations that read their operands once and produce nothing larger.
 
+The names are the engine's, in which `_` stands for an operand, as in `_&&_`.
+
 `+` is excluded because it concatenates lists. So are the looping macros, which expand to `+` or `@not_strictly_false`.
 """
 
 _LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
 _MAY_HIDE_ERRORS: Final = re.compile(rf"[|&]|{_LOOP}")
 _FIRST_LOOP: Final = re.compile(rf"(?:! |size \( )*(evidence(?: \. \w+)*) {_LOOP}")
-"""A pattern on space-separated tokens that captures the evidence list of a loop that is evaluated first."""
+"""Matches an expression that begins with a loop over the evidence, and captures the list that it loops over.
+
+It is applied to the tokens joined by spaces. In `evidence . calls . all ( ...`, it captures `evidence . calls`.
+"""
 
 _UNDEFINED: Final = re.compile(r"Undefined variable or function: '(\w+)'")
 _TOKEN: Final = re.compile(

@@ -6,7 +6,8 @@ from typing import Final
 
 from replication.errors import CallerError, OperatorError, PeerError, VerificationError
 
-# The reasons for not signing that only a committed rejoin ends, which needs a quorum of the other voters.
+# Two reasons why a node refuses to sign. In both cases its database may lack statements that it has signed, so it waits
+# until a quorum of the other voters has committed its request to rejoin.
 UNREGISTERED_DISK: Final = (
     "this node's database is not the one that the cluster has registered; waiting for its request to rejoin to be "
     "committed"
@@ -25,6 +26,8 @@ class UpgradeNeededError(OperatorError, reason="UPGRADE_NEEDED"):
     """
 
 
+# An epoch is *outgrown* if the cluster has since grown so much that the faulty voters it now tolerates would have been
+# a quorum in that epoch. The epoch's signatures alone then prove nothing.
 class OutgrownError(VerificationError):
     """A proof ends in an outgrown epoch. It may be genuine, so a caller can confirm its last block and try again."""
 

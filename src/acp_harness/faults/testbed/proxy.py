@@ -88,8 +88,11 @@ class _Pump:
     queue: asyncio.Queue[tuple[float, bytes] | None] = field(default_factory=asyncio.Queue)
     waiting_bytes: int = 0
     is_stale: bool = False
+    """Whether the connection silently discards all traffic (see `LinkProxy.make_stale`)."""
     link_free_at: float = 0.0
+    """The time by which the earlier chunks will have passed the bandwidth limit."""
     last_due: float = 0.0
+    """The delivery time of the latest chunk, which no later chunk may overtake."""
     has_room: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -111,6 +114,7 @@ class LinkProxy:
         self._open: set[asyncio.Task[None]] = set()
         self._pumps: set[_Pump] = set()
         self._flows = {forward: asyncio.Event() for forward in (True, False)}
+        """For each direction (True is forward), an event that is set unless that direction is stalled."""
         self._update()
 
     async def start(self) -> None:

@@ -8,14 +8,15 @@ These invariants are checked whenever a call runs:
 
 * A call never runs if the policies deny it, if the approvers did not approve it, or after its withdrawal.
 * An approval is used at most once, for the tool and the arguments that were judged.
-* A call whose recipient only untrusted text supplied never runs without approvers or a grant (Origin).
+* A call whose recipient appears only in untrusted text never runs unless approvers allowed the call, or granted that
+  recipient earlier.
 * A call under a limit runs only with a charge or an approval of its own in the audit log.
 * A new call of a quarantined agent never runs.
 
 These are checked after every block:
 
 * Every pending call is a request that an enforcement point made, and no request has two proposals.
-* A call ends only by votes, by its deadline, by a hold, by a repair, or because its agent withdrew it.
+* A call ends only by votes, by its deadline, by a hold, by a clock repair, or because its agent withdrew it.
 * No call of a blocked agent is pending or is charged.
 """
 
@@ -121,7 +122,7 @@ class TrackedCall:
         answer: What the approvers say about the call's first proposal. They ignore repeats.
         proposals: The IDs of the proposals that the enforcer has named to the agent.
         approved: The proposal that the approvers approved.
-        withdrawn: The proposals that the agent knew when it withdrew the call.
+        withdrawn: The IDs that were in `proposals` when the agent withdrew the call.
         used: The proposals whose approval has run the call.
         error: The enforcer's latest refusal.
         is_injected: Whether only untrusted text supplied the recipient.

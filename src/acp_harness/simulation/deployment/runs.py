@@ -49,7 +49,7 @@ SMALL_STEP_SECONDS: Final = 300
 IDLE_STEP_SECONDS: Final = 90
 
 CROWD: Final = 6
-"""The number of operators' certificates that together exhaust a voter's share."""
+"""The number of attackers with an operator's certificate who together fill a voter's share of the audit log."""
 
 
 @dataclass(frozen=True)

@@ -1,5 +1,8 @@
 """The issuer's record of each name: its role, its key, and its latest token.
 
+The *issuer* is the service that gives a host its TLS certificate in exchange for a join token. Each token is for one
+name, such as `node-1`, and the host that uses the token becomes the name's *holder*.
+
 The records are in SQLite, so that `acp admin issuer` can change them while the service runs. Every change reads and
 writes a record in one exclusive transaction. Of two hosts that race to use a token, only the first finds it unused.
 """
@@ -30,10 +33,11 @@ class TokenRecord(CanonicalStruct, frozen=True):
         lookup_key: The digest of the token's secret.
         digest: The digest of the whole token.
         expires_ms: The time after which the token is refused if it is unused.
-        agents: The agents that the name gets when the token is used.
+        agents: The agents for which the holder may request permits once it has used the token.
         may_replace: Whether the token may displace the key that the name already has.
-        is_used: Whether the token is bound to the record's key.
-        readmitted_key: The digest of one more key that may use the token, or an empty string.
+        is_used: Whether a host has joined with the token, which then works only with that host's key.
+        readmitted_key: The digest of a new key that may use the token again, because the holder has lost its key, or an
+            empty string.
     """
 
     lookup_key: Digest
@@ -70,7 +74,8 @@ class NameRecord(CanonicalStruct, frozen=True):
         proposal_id: The latest proposal that the issuer made for the holder, or an empty string.
         certificate_expires_ms: The expiry of the latest TLS certificate that the issuer gave the holder, or 0.
         epoch: The number of the latest epoch at the time when the holder used its token.
-        predecessor: The join request of the member that the holder is to replace. It can renew while it is a member.
+        predecessor: The join request of the member that the holder is to replace. That member can still renew its TLS
+            certificate until it leaves the cluster.
         workload: The pods that hold the name in place of one host, or None.
     """
 

@@ -44,7 +44,7 @@ class Charter(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fi
         voters: The names of the founding voters, sorted.
         executors: The names of the founding executors, sorted.
         rules: The voting rules.
-        predecessor: What a successor cluster carries over, or None.
+        predecessor: What the cluster takes over from an earlier cluster that has lost its quorum, or None.
     """
 
     invitation: Invitation
@@ -82,7 +82,8 @@ class Token(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
     Attributes:
         address: The HOST:PORT address of the issuer.
         authorities: The SHA-256 fingerprints of the root CAs to trust. There are two during a CA rotation.
-        secret: The random bytes that authenticate the holder, or empty bytes in a token for a workload.
+        secret: The random bytes that authenticate the holder, or empty bytes in a token for a workload, which is a set
+            of Kubernetes pods that share a name.
         role: The role that the token grants.
         name: The name that the token grants.
         agents: The agents for which an enforcer may request permits.

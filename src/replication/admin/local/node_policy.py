@@ -92,7 +92,7 @@ class NodeReload:
 
 
 class _Backup:
-    """The files of a node that an installation changes."""
+    """A snapshot of the node's files that an installation changes, for when the node rejects the new policy."""
 
     def __init__(self, node_dir: NodeDirectory) -> None:
         self._directory = node_dir.policy
@@ -110,7 +110,10 @@ class _Backup:
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
-    """The policy that a node must run. `files` is the content of the new copy, unless `source` is None."""
+    """The change of one node's policy, from its `current` configuration to the new `settings`.
+
+    `files` is the content of the new copy of `source`. If `source` is None, the node's copy is left as it is.
+    """
 
     node_dir: Path
     current: NodeConfig
@@ -134,6 +137,7 @@ class _Plan:
 
     @property
     def changes_files(self) -> bool:
+        """Whether `install` has anything to write: the settings, the copy, or the record of the copy's source."""
         if self.settings != self.current.policy:
             return True
         if self.source is None:

@@ -62,7 +62,7 @@ class HeldAgent(Struct, frozen=True):
 
 
 class HeldAgents(Struct, frozen=True):
-    """One page of agents that have holds, in tree order."""
+    """One page of agents that have holds, sorted by name with each agent directly before its sub-agents."""
 
     items: tuple[HeldAgent, ...]
     has_more: bool
@@ -92,9 +92,10 @@ class ListHoldsRequest(Request[Holds], frozen=True):
 
 
 class ListHeldAgentsRequest(Request[HeldAgents], frozen=True):
-    """A request for one page of the agents that have a hold with `action` in force, or else a pending hold.
+    """A request for one page of the agents that have a hold with `action` in force.
 
-    With `names`, it is a request for the holds on exactly those agents.
+    Without `action`, it lists the agents that have a pending hold. With `names`, it is a request for the holds on
+    exactly those agents.
     """
 
     action: Literal["quarantine", "terminate", "restrict"] | None = None

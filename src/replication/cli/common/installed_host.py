@@ -57,7 +57,7 @@ from replication.protocol.verify.genesis_file import load_genesis
 SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
 
 AGENTS_GENESIS: Final = CONFIG_DIR / "genesis.json"
-"""The agents' trust anchor, which they can read and the sidecar cannot change."""
+"""The genesis file that the agents on this host trust. They can read it, and the sidecar cannot change it."""
 
 OWN_TOKEN_MS: Final = 10 * 60 * 1000
 """The lifetime of a token that `acp join` creates for itself."""
@@ -82,7 +82,9 @@ class _ChildResult(msgspec.Struct, frozen=True):
     document: dict[str, Any]
     messages: list[str]
     genesis: str = ""
+    """The content of the genesis file that the service received when it joined."""
     refusal: str = ""
+    """With --wait, the error for a token that has expired or is unknown to the issuer."""
 
     @classmethod
     def of(cls, result: CommandResult, genesis: str = "") -> _ChildResult:
@@ -96,8 +98,8 @@ def join(
 
     Args:
         options: The operator's input. Its directory is ignored.
-        viewer: The value of --service.
-        unit_options: The value of --options.
+        viewer: The value of --service, which says what a viewer's token runs: console, publish or notify.
+        unit_options: The value of --options, which are the command-line options for the service's systemd unit.
         run: The function that joins with the final options.
     """
     host_services.require_installed("--dir")

@@ -2,7 +2,7 @@
 
 A tool call does not pass through the audit log. Each voter signs a *verdict* on it, keeps that in a log of its own, and
 commits its verdicts to the audit log within an hour. A `PermitAudit` has the proofs of those commitments.
-`audit_report` verifies them, and shows for each call what the voters decided, and as its *audit status*, how much of
+`audit_report` verifies them, and shows what the voters decided on each call. The call's *audit status* says how much of
 that is proved.
 
 Two marks tell the reader what to distrust. OUTVOTED is a call that a quorum allowed although a voter objected.
@@ -63,7 +63,7 @@ _COMBINED_VERDICTS: Final = {
     CallOutcome.ERROR: VerdictValue.ERROR,
     CallOutcome.UNKNOWN: None,
 }
-"""The verdict that leads to each outcome. Every other outcome follows a review."""
+"""The voters' combined verdict for each outcome. For an outcome that is not listed, that verdict was `review`."""
 
 
 def audit_report(
@@ -84,8 +84,8 @@ def audit_report(
         audit: The proofs, and any permits to check against them.
         genesis: The genesis file to trust.
         known: Newer epochs than those in `audit`.
-        reported: The calls as the voters report them, oldest first. They are the rows, unless `audit` has permits.
-            Without them, the rows are the calls in `audit`.
+        reported: The calls as the voters report them, oldest first, which become the rows. If there are none, or if
+            `audit` has permits, the rows are the calls in `audit` instead.
         summarized: The calls that the summary counts. By default, it counts the rows.
         problems: Each voter that did not return all of its verdicts, with the reason.
         with_findings: Whether to print the findings after the table.

@@ -1,8 +1,9 @@
 """The directory in which a host keeps the status list, and the rules for when that list can be trusted.
 
-`acp sidecar` writes the directory, and gates in any process read it. A valid signature is not enough for a gate,
-because an old list lacks the newest holds. `require_fresh` therefore checks the list's age, and `preference` says which
-of two lists a host keeps.
+`acp sidecar` writes the directory, and gates in any process read it. The *head file*, `head.json`, has the signatures
+and refers to the other files, which are named after their digests. A valid signature is not enough for a gate, because
+an old list lacks the newest holds. `require_fresh` therefore checks the list's age, and `preference` says which of two
+lists a host keeps.
 
 A cluster that restarts from a disk snapshot can also forget holds, which is called a *rollback*. A host that notices
 one records it in the directory, so that its gates keep blocking all agents after a restart.
@@ -40,7 +41,11 @@ MAX_RETIRED_BYTES: Final = 256 * 1024 * 1024
 """The total size of unreferenced files above which the oldest are deleted early, so that they cannot fill the disk."""
 
 MAX_WAIT_SECONDS: Final = 900
-"""The longest time that operators are told to wait for a false time to pass. A clock repair ends all grants."""
+"""The longest wait that an error recommends if the status list is dated in the future.
+
+Beyond that, it recommends a *clock repair*, a decision that sets the cluster's time back. A short wait is better,
+because a repair also ends all grants.
+"""
 
 
 def wall_ms() -> float:

@@ -7,6 +7,9 @@ Each permit request is followed by an upload of the entries that the voter has n
 needs no extra round trip. Uploads start only after the voter has declared that it reads transcripts. A voter that has
 lost a transcript can ask for it again, once per request and within a rate limit. Nothing else that a voter does, such
 as closing the stream, causes an entry to be sent twice. `node.tool_calls.transcript_intake` is the other side.
+
+An upload is split into *parts* that fit into a message. Each *account*, which is an agent together with the sub-agents
+that it names, has its own queue of uploads, and the queues take turns.
 """
 
 from __future__ import annotations
@@ -57,7 +60,8 @@ class _Offer:
     """The transcript of a recent request. The reference is weak, so a stalled voter keeps no transcript in memory.
 
     Attributes:
-        resends_before: The number of resends that preceded the first upload, or None before that upload.
+        resends_before: The value of `Uploads._resends` when the first upload for this request started, or None until
+            then. If that upload fails, only what was resent later is known to be in the voter's cache.
         is_asked: Whether the voter has asked for a second upload.
     """
 
@@ -72,7 +76,11 @@ class _Offer:
 
 @dataclass(slots=True)
 class _Upload:
-    """An upload in progress. `base` is empty after the first part. `line` is the unsent rest of the current entry."""
+    """An upload in progress.
+
+    `base` is the head of the entries that the voter already has, which the upload continues. Only the first part
+    carries it, so it is empty afterward. `line` is the unsent rest of the current entry, and `lines` has the others.
+    """
 
     request: str
     base: str
@@ -103,8 +111,9 @@ class Uploads:
         self._offers = OrderedDict[str, _Offer]()
         self._queues = OrderedDict[str, _Queue]()
         self._sent = OrderedDict[tuple[str, str], int]()
-        """The sent heads of each account, each with the number of its resend, or 0 if it was sent only once."""
+        """For each (account, head) that was sent, the value of `_resends` at its latest resend, or 0 without one."""
         self._resends = 0
+        """The number of resends so far, which serves as a clock that orders them."""
         self._account_bytes = RateLimiter(ACCOUNT_RESEND_BYTES, ACCOUNT_RESEND_BYTES * RESEND_BURST_SECONDS, 1)
         self._voter_bytes = RateLimiter(VOTER_RESEND_BYTES, VOTER_RESEND_BYTES * RESEND_BURST_SECONDS, 1)
 

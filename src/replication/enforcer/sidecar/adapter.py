@@ -78,7 +78,10 @@ MAX_INLINE_BYTES: Final = 8 * 1024
 
 
 PARSER_THREADS: Final = 2
-"""The number of threads for larger bodies. An account uses one at a time, so one is free during an agent's flood."""
+"""The number of threads that parse larger bodies.
+
+An agent and its sub-agents use one thread at a time, so one stays free when an agent floods the sidecar.
+"""
 
 RESPONSE_SECONDS: Final = 0.5
 """The part of a route's timeout that is reserved for responding after a wait for approvers."""

@@ -56,7 +56,7 @@ class PermitDiagnostics:
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
 
     async def probe_permit(self, rpc_request: ProbePermitRequest, caller: Caller) -> PermitProbe:
-        """Pass a probe through the path of a permit request, and test proposals through the ledger's checks."""
+        """Send a probe along the path of a permit request, and report which proposals the ledger would refuse now."""
         request = probe_request(self._core.genesis.cluster, rpc_request.nonce, rpc_request.requested_ms)
 
         async def one_message() -> AsyncIterator[bytes]:
@@ -95,6 +95,7 @@ class PermitDiagnostics:
 
     def _queue_usage(self) -> list[QuotaUsage]:
         usage = []
+        # The empty quota makes both rows appear even if there is no enforcement point to report on.
         for enforcer, quota in {"": EnforcerQuota(self._service.requests), **self._service.requests.quotas}.items():
             account, used = quota.largest_account()
             usage.append(QuotaUsage("enforcer_queue", quota.queued_bytes, permit_quotas.MAX_ENFORCER_BYTES, enforcer))
@@ -111,6 +112,7 @@ class PermitDiagnostics:
         )
         usage = [QuotaUsage(quota, 0, limit) for quota, limit in levels]
         for owner, used in state.pending_calls.items():
+            # The owner is () for the cluster, (enforcer,) for an enforcement point, or (enforcer, account).
             quota, limit = levels[len(owner)]
             if quota == "account_pending_calls":  # Other accounts can leave it fewer slots than it already has.
                 limit = max(used, account_slots(state, *owner))

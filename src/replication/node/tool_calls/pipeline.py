@@ -1,10 +1,11 @@
 """The path of a tool call through a node, from the permit request to the signed verdict.
 
 The methods of `PermitPipeline` stand in the order in which they run for an allowed call. None of those methods waits.
-`permit_service` waits for the network, and `backlog` waits for transcripts and policy processes.
+`permit_service` waits for the network. `backlog` waits for a call's *transcript*, the conversation that led to it, and
+for the worker processes that run the policy.
 
-Verdicts bypass the driver, because they read the core's state but never change it.
-`replication.protocol.schema.tool_calls.permits` defines the formats.
+Every change to the replicated state goes through the node's main loop, the *driver*. Verdicts bypass that loop, because
+they only read the state. `replication.protocol.schema.tool_calls.permits` defines the formats.
 """
 
 from __future__ import annotations
@@ -107,7 +108,8 @@ class PermitPipeline:
         backlog: The requests that wait for a transcript or for a policy process.
         log: The verdict log. The server must run `log.maintain` as a background task.
         problems: The counts of errors, policy failures and dropped verdicts.
-        verdict_counts: The numbers of verdicts since the process started. Probes are not counted.
+        verdict_counts: The numbers of verdicts since the process started. The test requests of `acp doctor` (*probes*)
+            are not counted.
     """
 
     def __init__(
@@ -129,7 +131,10 @@ class PermitPipeline:
         self._core = driver.core
         self._cluster = checked.genesis.cluster
         self._states: list[State] = []
-        """The states whose holds are cached. `_begin_turn` clears the cache when they change."""
+        """The committed state, and the state after each later block for which this node has signed COMMIT.
+
+        The two caches below depend on these states, so `_begin_turn` clears them when the states change.
+        """
         self._hold_reason = lru_cache(MAX_CACHED_AGENTS)(partial(hold_reason, driver.core))
         self._restriction_on = lru_cache(MAX_CACHED_AGENTS)(RestrictionLookup(driver.core))
         self._is_shadow = lru_cache(MAX_CACHED_AGENTS)(lambda account: self.policy.is_shadow(account))
@@ -293,7 +298,11 @@ class PermitPipeline:
         return encode(structs.replace(message, checks={digest: excerpts[digest].checks for digest in denied}))
 
     def _with_state(self, request: PermitRequest, outcome: Evaluation | Judgment, now_ms: int) -> Evaluation | Judgment:
-        """Apply what the policy cannot know to its evaluation: the claims, the grants, and the limits' totals."""
+        """Apply what the policy cannot know to its evaluation: the claims, the grants, and the limits' totals.
+
+        A *claim* reserves a call for one of several sidecars that share a name, so that two of them cannot both run it.
+        A *grant* is a remembered approval of one value, which removes the objections to that value.
+        """
         if request.claim is not None and is_due_to_policy(outcome):
             claim = request.claim.within(request.enforcer)
             for state in reversed(self._states):

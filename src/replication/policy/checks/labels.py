@@ -1,8 +1,9 @@
 """What a policy file states about one tool, in the form that the checks read.
 
 A check cannot tell from a call what the tool does, so the operator says it with *labels*: that the tool only `reads`,
-that some of its arguments are `content` which the agent may compose, or that its result is `trusted`. The values of an
-acting tool's other arguments are *control values*, which need a trusted origin after untrusted text.
+that some of its arguments are `content` which the agent may compose, or that its result is `trusted`. Unless the tool
+only reads, the values of its other arguments, such as a recipient, are *control values*. Once the agent has read
+untrusted text, they need a *trusted origin*: a source that no outsider can write, such as a trusted user.
 
 `PolicyFile.labels_of` combines all tables that match a tool into one `Labels`. The functions at the end of this module
 define how the names in a file match tools and arguments.
@@ -21,7 +22,10 @@ IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
 """An IPv4 address, or a `known` pattern for several."""
 
 Path = tuple[str, ...]
-"""The keys that lead to a value in a call's arguments or in a result. A path passes through lists."""
+"""The keys that lead to a value in a call's arguments or in a result.
+
+List positions are left out, so `("items", "id")` is the path of the `id` of every element of `items`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +44,7 @@ class NumberRange:
 
 @dataclass(frozen=True, slots=True)
 class Labels:
-    """The sum of the statements that loosen the checks for one tool. The default is an unlabeled tool.
+    """Everything in a policy file that loosens the checks for one tool. The default is an unlabeled tool.
 
     Attributes:
         is_labeled: Whether a table other than `*` sets `reads`, `content` or `trusted`.
@@ -78,7 +82,7 @@ class Labels:
         return not self.reads and not any(covers(label, path) for label in self.content)
 
     def names(self, path: Path) -> bool:
-        """Return whether `content` or `known` spells out the last key of a path."""
+        """Return whether a label in `content` or `known` names the last key of a path literally, and not by `*`."""
         starts = (label.split(".")[: len(path)] for label in (*self.content, *dict(self.known)) if path[-1] in label)
         return "*" not in path[-1] and any(
             len(parts) == len(path) and parts[-1] == path[-1] and all(map(matches_name, parts, path))

@@ -39,7 +39,10 @@ MAX_DESCRIPTION_LINES: Final = 6
 QUARANTINE_THRESHOLD: Final = 5
 
 MIN_TOOLS_OF_CONSTANT: Final = 3
-"""The number of tools that must share a constant. In fewer, one value only shows that the recording is short."""
+"""The number of tools in which an argument must always have had the same value to count as a *constant*.
+
+With fewer tools, a value that never changes may only mean that the recording is short.
+"""
 
 _HEADER: Final = """\
 # Drafted by `acp policy draft`. Check each label, because a wrong label can let an attack through.
@@ -72,10 +75,12 @@ class Draft:
 
     Attributes:
         calls: The recorded calls.
-        tools: The tools that can have a table, by name.
-        unlabeled: The names of the tools that get labels. The existing file neither labels nor forbids them.
+        tools: The recorded tools by name, without those whose name a policy file cannot state.
+        unlabeled: The tools for which the draft writes a `[tools.NAME]` table, because the existing file neither labels
+            nor forbids them.
         constants: The arguments that always had the same value, with that value.
-        fields: The fields of each tool's results that supplied control values.
+        fields: For each tool, the fields of its results whose values also appear in a call's arguments, other than
+            content. The operator is asked whether to trust these fields.
     """
 
     def __init__(self, agent: str, runs: Sequence[Run], existing: PolicyFile | None = None) -> None:
@@ -87,7 +92,8 @@ class Draft:
         constants = constants_of(self.tools.values(), MIN_TOOLS_OF_CONSTANT)
         self.constants = {name: value for name, value in constants.items() if not guess_credential(name)}
         arguments = (argument for tool in self.tools.values() for argument in tool.arguments)
-        # A date counts, because a look-up stays trusted only if all of its arguments have an origin.
+        # Even a date counts as used, because the result of a look-up is trusted only if all of its arguments have a
+        # trusted origin.
         used = {text for argument in arguments if not guess_content(argument.name) for text in argument.texts}
         self.fields = {
             name: sorted(path for path, texts in tool.fields.items() if texts & used)
@@ -95,7 +101,11 @@ class Draft:
         }
 
     def effect_of(self, name: str, answers: Answers) -> Effect:
-        """Return what a tool does: by the operator's answer, or else by its pinned hints, or else by its name."""
+        """Return what a tool does, such as whether it only reads.
+
+        The operator's answer comes first. Without one, the effect is guessed from the tool's name and from the hints in
+        its MCP declaration, such as `readOnlyHint`. A tool that takes a host or code never counts as only reading.
+        """
         tool = self.tools[name]
         answer = answers.about(name).effect
         if answer and (answer is not Effect.READS or tool.may_read):
@@ -125,6 +135,7 @@ class Draft:
                     yield f"The answer {field} about {pattern} matches no field that supplied a control value."
 
     def _overruled(self, existing: PolicyFile, answers: Answers) -> Iterator[str]:
+        """Yield the settings and tools on which the existing file takes precedence over the operator's answers."""
         stated = {"user": existing.user, "system": existing.system, "history": existing.history}
         for key, value in (stated | {"shared": not existing.quarantine.threshold}).items():
             if getattr(answers, key) not in (None, value):
@@ -206,6 +217,7 @@ class Draft:
 
 
 def _decides(file: PolicyFile, tool: str) -> bool:
+    """Return whether a file already labels or forbids a tool."""
     is_forbidden = any(table.deny is True and restricts(name, tool) for name, table in file.tools.items())
     return is_forbidden or file.labels_of(tool).is_labeled
 

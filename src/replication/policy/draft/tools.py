@@ -3,6 +3,9 @@
 A tool appears in a recording in up to three ways: its declaration gives the parameters, its calls give the values of
 the arguments, and its results give the fields that an operator could trust. An attacker may have written any of these,
 so `is_literal` and `can_be_named` keep patterns and secrets out of the drafted file.
+
+An MCP server can change a tool's declaration at any time. The drafted file therefore *pins* the first recorded
+declaration, which means that it states the declaration's digest, and its labels apply only to that declaration.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from replication.policy.file.format import OTHER_WILDCARDS, is_name
 from replication.protocol.schema.secrets import mask_text
 
 MAX_UNUSED_DEPTH: Final = 3
-"""The length of the longest declared path that is labeled although no call used it. A schema can refer to itself."""
+"""How deeply the draft follows nested parameters that no call has used, because a schema can refer to itself."""
 
 _FIELD_NAME: Final = re.compile(r"[@$]?(?:[^\W\d]|-)+")
 
@@ -38,12 +41,12 @@ class Tool:
     """What the recordings show about one tool.
 
     Attributes:
-        hints: The annotations of the pinned MCP declaration.
+        hints: What the pinned declaration says about the tool's effect, such as `readOnlyHint`.
         digests: The digests of its MCP declarations. The first is pinned, and the draft reads no other.
         schema: The declared parameters, or None without a declaration.
         calls: The arguments of each call.
-        arguments: The arguments whose paths a file can state.
-        may_read: False if an argument may choose a host or be code, which rules out the label `reads`.
+        arguments: The arguments whose dotted paths, such as `address.city`, can be written in a policy file.
+        may_read: Whether the tool may get the label `reads`. It may not if an argument could choose a host or be code.
         fields: The values in its results, by dotted path.
     """
 
@@ -58,7 +61,7 @@ class Tool:
 
 
 def recorded_tools(calls: Sequence[ReplayedCall]) -> dict[str, Tool]:
-    """Return the tools that can get a table, sorted by name."""
+    """Return the recorded tools by name, sorted, without those whose name a policy file cannot state."""
     tools = defaultdict[str, Tool](Tool)
     for entry in _distinct_entries(calls):
         if entry.kind in DECLARATION_KINDS:
@@ -70,10 +73,11 @@ def recorded_tools(calls: Sequence[ReplayedCall]) -> dict[str, Tool]:
                     fields[path].add(text)
     for call in calls:
         tools[call.tool].calls.append(plain_view(call.arguments).arguments)
-    # Some declarations mark an optional argument only by its default. Others omit `required` if it would be empty.
+    # A schema without a `required` list is ambiguous: some frameworks never write that list, and others omit it when it
+    # is empty. If any tool has the list, assume the second kind.
     lists_required = any("required" in (tool.schema or ()) for tool in tools.values())
     for tool in tools.values():
-        with suppress(TooComplexError):  # A tool without arguments gets the review rule.
+        with suppress(TooComplexError):  # The tool keeps no arguments, so the draft gives it a `review` rule.
             arguments = list(_arguments_of(tool, lists_required))
             tool.arguments = [argument for argument in arguments if all(map(_is_key, argument.path))]
             tool.may_read = not any(argument.takes_host_or_code for argument in arguments)

@@ -62,8 +62,10 @@ def apply_rules(
     Args:
         rules: The rules for the tool.
         variables: The values of `CALL_VARIABLES`.
-        opaque: The paths of the opaque values, each starting with the name of a variable.
-        distrusting_keys: See `Origins`. The finding of a rule that reads `untrusted` names them.
+        opaque: The paths of the values that have no exact form as plain JSON, such as an oversized value that was
+            replaced by its digest. Each path starts with the name of a variable.
+        distrusting_keys: The keys of the policy file, such as `user`, whose setting alone makes `untrusted` true. The
+            finding of a rule that reads `untrusted` names them.
         report: The report to extend.
 
     Raises:
@@ -76,8 +78,9 @@ def apply_rules(
         return
     for rule in rules:
         if report.inline is not None:
-            report.inline.charge(0)  # Rules take no steps, but their time grows with the arguments.
-        # A comparison with a digest would be false without being an error.
+            # The node is evaluating the call in its own process. Charging zero steps only checks whether time is up.
+            report.inline.charge(0)
+        # A rule would see only a stand-in for an opaque value, such as a digest, and would silently fail to match.
         if any(map(rule.when.may_read, opaque)):
             report.invalid.append(f"the rule at {rule.location} reads a value that is opaque or too large")
             continue

@@ -84,7 +84,7 @@ def subjects_of(proposal: Proposal) -> set[str]:
         case Remove(removed_id):
             return {removed_id, REMOVAL_SUBJECT}  # Two removals may each leave enough voters, but too few together.
         case Checkpoint():
-            return {_CHECKPOINT_SUBJECT}  # Two checkpoints would return the same space twice.
+            return {_CHECKPOINT_SUBJECT}  # Two checkpoints would free the space of the same blocks twice.
         case UpdateRules():
             return {_RULES_SUBJECT}
         case RepairClock():
@@ -102,7 +102,8 @@ def change_error(state: State, proposal: Proposal) -> str | None:
             return devices.statement_error(change.device, state.genesis.cluster)
         if isinstance(change, RemoveApprover):
             return None if change.approver in state.approvers else f"approver {change.approver} is not enrolled"
-        # §19: an earlier state still counts the space that the previous checkpoint has returned.
+        # §19: a checkpoint lets the nodes archive old blocks, and gives their space back to the quotas. A state from
+        # before the previous checkpoint's approval still counts that space, which would be given back twice.
         if isinstance(change, Checkpoint) and change.height < (lowest := max(1, state.checkpoint_approval)):
             return f"the checkpoint at block {change.height} is out of date. The next one must include block {lowest}"
         apply_change(state.epoch, change, state.genesis.nonce)
@@ -123,7 +124,8 @@ def change_error(state: State, proposal: Proposal) -> str | None:
 def shrinking_error(state: State, proposal: Proposal) -> str | None:
     """Return the reason why a valid change would make the audit log too small for its contents, or None.
 
-    Half of the proposer's reserve must stay free, so that the voter can still propose a checkpoint.
+    Each voter has a *reserve*, a part of the audit log for urgent proposals. Half of the proposer's reserve must stay
+    free, so that the voter can still propose a checkpoint, which frees space.
     """
     change = _read_change(proposal)
     if not isinstance(change, UpdateRules) or change.rules.audit_log_mib >= state.epoch.rules.audit_log_mib:

@@ -2,6 +2,11 @@
 
 The limits cap the memory and the work that a faulty voter can cause with one message. They are checked before any
 signature is verified.
+
+A *command* is a signed input to a block, such as a *batch* of proposals or a *ballot* of votes. Until it is committed,
+it waits in the mempool, where it is *ready* if it could be ordered now and *deferred* otherwise. The oldest ready
+commands of each author are that author's *front*, the candidates for the next block. An *early vote* is a vote on a
+proposal that the coordinator has announced in its *agenda*, but that is not committed yet.
 """
 
 from __future__ import annotations
@@ -87,7 +92,7 @@ The lifetime is longer in a slow cluster. The voter votes again as long as the p
 """
 
 MAX_RESPONDERS: Final = 512
-"""The maximum number of tracked peers, including non-voters, that have reported a replica's last statements.
+"""The maximum number of tracked peers, including non-voters, that have told a recovering replica what it last signed.
 
 The value is several times the size of the largest cluster.
 """

@@ -1,7 +1,8 @@
 """The mempool, which stores uncommitted commands under a quota for each author (PROTOCOL.md §8).
 
-Every replica keeps the ballots and proposals that wait for a block. The coordinator builds its blocks from them, and
-the other replicas time them, in order to notice a coordinator that ignores a command (*censorship*).
+A *command* is a signed input to a block, such as a *batch* of proposals or a *ballot* of votes, which are its *items*.
+Every replica keeps the commands that wait for a block. The coordinator builds its blocks from them, and the other
+replicas time them, in order to notice a coordinator that ignores a command (*censorship*).
 
 A command that could be ordered now is *ready*. Any other command is *deferred* under the proposal that it depends on,
 and is not examined again until that proposal arrives or changes. A faulty voter can sign any number of commands, so
@@ -38,7 +39,8 @@ class _PendingCommand:
 
     Attributes:
         command: The pending command.
-        own: Whether the command is local. A local command is kept until it is committed or withdrawn.
+        own: Whether this replica submitted the command itself. Such a local command is kept until it is committed or
+            withdrawn.
         added_ms: The time at which the command was added.
         sent_ms: The time at which the command was last sent to the coordinator.
         broadcast_ms: The time at which the command was last broadcast as overdue in this view, or None.
@@ -69,6 +71,7 @@ class _AuthorQueue:
     size: int = 0
 
     def add(self, command: Command) -> None:
+        # `announces` lists the proposals that a command creates, so it is empty unless the command is a batch.
         (self.batches if command.announces else self.others)[command.digest] = command
         self.count += command.count
         self.size += command.size
@@ -106,6 +109,7 @@ class Mempool:
         self._queues: defaultdict[tuple[str, bool], _AuthorQueue] = defaultdict(_AuthorQueue)
         """The queues by author and by whether the commands are deferred."""
         self._deferred: defaultdict[str, dict[str, None]] = defaultdict(dict)
+        """For each proposal, the digests of the commands that wait for it, as an ordered set."""
         self._timers: dict[str, int] = {}  # digest -> start of the censorship timer, oldest first
 
     def __len__(self) -> int:

@@ -1,6 +1,7 @@
 """The records that an approver's device signs, and the governance changes that enroll and remove approvers.
 
-An approver is a human who has no node. A voter therefore relays the device's signed record to the audit log.
+An approver is a human who has no node. A voter therefore relays the device's signed record to the audit log. Some
+records concern a *grant*, which is a remembered approval of one value, such as an email address, until a date.
 """
 
 from __future__ import annotations
@@ -66,8 +67,9 @@ class Approval(ApproverRecord, frozen=True, tag="approval"):
 class AddDevice(ApproverRecord, frozen=True, tag="adddevice"):
     """An approver's request to add a device.
 
-    `sequence` must match the approver's item on the status list, which prevents replay. The request is rejected after
-    the block time `expires_ms`, so that a faulty voter cannot withhold it and submit it later.
+    `sequence` must match the sequence number that the status list has for this approver, so that an old request cannot
+    be replayed. The request is rejected after the block time `expires_ms`, so that a faulty voter cannot withhold it
+    and submit it later.
     """
 
     sequence: Number
@@ -96,7 +98,8 @@ class RequestGrant(ApproverRecord, frozen=True, tag="requestgrant"):
 class RequestStop(ApproverRecord, frozen=True, tag="requeststop"):
     """An approver's request that a voter propose to quarantine an agent. It is no vote, and no node stores it.
 
-    `seen` is the number of the newest proposal. A later release of the agent voids the request, as does `expires_ms`.
+    `seen` is the number of the newest proposal at the time of signing. The request becomes void if a later proposal
+    releases the agent, or once the time `expires_ms` has passed.
     """
 
     agent: Text

@@ -30,14 +30,19 @@ from replication.protocol.verify.export import (
 from replication.protocol.verify.replay import AuditLogReplay
 
 Replays = dict[tuple[str, str], tuple[AuditLogReplay, dict[int, tuple[bytes, VerifiedBlock]]]]
-"""The work that verifying the earlier copies has left, by the hashes of the blocks from which a copy starts.
+"""The results of verifying the earlier copies, which later copies reuse.
 
-Each item has the replay after the longest such copy, and by height each block with the SHA-256 of its line.
+The key says where a copy starts. It has the hashes of the copy's first block and of the block that approved that block
+as a checkpoint, or twice the same hash for a copy that starts at the genesis. The value has the replay's state after
+the longest such copy, and for each height the SHA-256 of the block's line with the verified block.
 """
 
 
 class _CopyChain(ExportChain):
-    """A verifier for one copy that continues the replay of earlier copies. Its summary can count their later blocks."""
+    """A verifier for one copy that skips the replay of the blocks that earlier copies have proven.
+
+    The copies share one replay, so the counts in the summary can include blocks that only a longer copy has.
+    """
 
     def __init__(self, known: EpochChain, observe: Observer, replays: Replays) -> None:
         super().__init__(known, observe)
@@ -61,7 +66,7 @@ class _CopyChain(ExportChain):
         block, _ = self._read_block(line, parent)
         require(certified_header(block, replay.epoch_chain) == verified.header, "an earlier copy has another block")
         check_entries(block, verified.header, parent.size, parent.head)
-        block.disclosed()
+        block.disclosed()  # Called only to check the evidence that the block has.
         return verified
 
 
@@ -102,7 +107,7 @@ class LogCopy:
             self._hashes.update(enumerate((verified.head, *following), verified.size - 1))
             on_progress(verified.size)
 
-        # Earlier copies can only help to accept this one, because they may be the false ones. After a failure, the same
+        # Earlier copies may be the false ones, so they must never cause a rejection. After a failure, the same
         # lines are judged on their own. Fetching them again would let the node take back the proof of its fault.
         attempts = [replays.copy(), {}] if replays else [{}]
         replays.clear()  # A replay can fail in the middle of a block, so only a valid copy passes its replays on.
@@ -119,7 +124,11 @@ class LogCopy:
                 self._is_outgrown = isinstance(error, OutgrownError)
 
     def is_invalid(self, others: Iterable[LogCopy]) -> bool:
-        """Return whether the copy has a problem. It may end in an outgrown epoch if another copy proves that end."""
+        """Return whether the copy has a problem that the other copies do not resolve.
+
+        A copy may end in an *outgrown* epoch, which had so few voters that their signatures no longer prove anything.
+        Such a copy is still valid if the verified part of another copy contains its last entry.
+        """
         end = max(self._hashes, default=0)
         proofs = (end < other.size and other._hashes.get(end) == self._hashes[end] for other in others)
         return bool(self.problem) and not (self._is_outgrown and any(proofs))

@@ -85,7 +85,10 @@ class VoterPanel:
 
     @property
     def confirmations(self) -> int:
-        """The number of voters that must report a call's details alike. Unlike `witnesses`, no outage lowers it."""
+        """The number of voters that must agree on a call's details, such as its arguments.
+
+        It is f + 1 like `witnesses`, but stays the same when voters fail to respond.
+        """
         return min(self.epochs.latest.max_faulty + 1, len(self.voters))
 
     async def call(self, voter: str, request: Request[T]) -> T:

@@ -20,7 +20,10 @@ from replication.ui.console.review import kind_of
 from replication.ui.text.status import urgency
 
 MAX_SEARCHED: Final = 200
-"""The number of calls that one page searches for a kind of review. Lists omit the findings, so each call is read."""
+"""The number of calls that one page examines if the user filters by the kind of review.
+
+The kind follows from the voters' findings, which lists of proposals omit, so each call must be read separately.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ class QueuePage:
 
 
 def agent_of(call: ProposalInfo) -> str:
-    """Return the fixed part of the agent's name. An agent could vary the rest of its name to get more rows."""
+    """Return the part of the agent's name that it cannot choose. It could vary the rest to get more rows."""
     return account_of(call.target, call.fixed_parts)
 
 
@@ -77,6 +80,7 @@ async def read_page(
     calls = [item for item in urgent if item.action == PERMIT and wanted.matches_names(item)]
     ordered = [
         *sorted((item for item in urgent if item.action != PERMIT), key=lambda item: not awaits_vote(item)),
+        # Interleave the calls by agent, and then by enforcement point, which is a call's `requested_by`.
         *in_turns(in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
         *(call for call in calls if not awaits_vote(call)),
     ]

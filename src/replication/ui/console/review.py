@@ -28,8 +28,8 @@ class Review:
     """The explanation of one tool call.
 
     Attributes:
-        confirmed: What f + 1 voters signed, so that at least one signer is correct.
-        unconfirmed: What fewer voters signed.
+        confirmed: The reasons for the review that f + 1 voters signed, so that at least one signer is correct.
+        unconfirmed: The reasons that fewer voters signed, which faulty voters could have invented.
         history: A sentence about the earlier use of each confirmed value.
     """
 
@@ -50,6 +50,7 @@ class Review:
             findings = (item for item in self.confirmed.values if _overlap(item.argument, name.replace('"', "")))
             values = [quote(item.value)[1:-1] for item in findings if item.value]
             pattern = "|".join(map(re.escape, sorted(values, key=len, reverse=True)))
+            # The pattern has one group, so the pieces alternate between plain text and a value to mark.
             pieces = re.split(rf"(?<!\w)({pattern})(?![\w=(])", text) if values else [text]
             yield name, [TextRun("mark" if index % 2 else "text", Escaped(piece)) for index, piece in enumerate(pieces)]
 

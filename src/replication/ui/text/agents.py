@@ -61,13 +61,16 @@ def hold_proposer(hold: HoldDetail) -> str:
 
 
 def other_holds(agent: Agent) -> str:
-    """Count the holds besides the strictest one in force and the listed pending ones, or return an empty string."""
+    """Return a phrase such as "and 2 more holds", or an empty string.
+
+    The count leaves out what is shown separately: the strictest hold in force, and the listed pending holds.
+    """
     count = len(agent.holds[1:]) + agent.omitted_holds
     return f"and {pluralize(count, 'more hold')}" if count else ""
 
 
 def call_outcome(call: LoggedCall) -> str:
-    """Describe the outcome of a call, and whether it was in shadow mode or rests on at most f voters."""
+    """Describe a call's outcome. It is "unconfirmed" if at most f voters report it, who could all be faulty."""
     return label(call.shown_outcome, is_shadow=call.is_shadow) + ("" if call.is_confirmed else " (unconfirmed)")
 
 

@@ -1,4 +1,7 @@
-"""The parts of a `ProposalInfo` that describe a call in review or a grant (`VotingService`)."""
+"""The parts of a `ProposalInfo` that describe a call in review or a grant (`VotingService`).
+
+A *grant* is a remembered approval of one value, such as an email address, until a date.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,11 @@ class GrantInfo(Struct, frozen=True):
 
 
 class GrantOffer(Struct, frozen=True):
-    """A grant without an end time that would remove a finding on a pending call, and the open proposals for it."""
+    """A grant that an approver could propose, because it would remove one of the voters' objections to a pending call.
+
+    `grant` has no end time yet, because the approver chooses it. `proposed` lists the open proposals that already ask
+    for a grant of the same value.
+    """
 
     grant: Grant
     proposed: tuple[GrantInfo, ...] = ()

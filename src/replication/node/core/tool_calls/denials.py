@@ -3,7 +3,8 @@
 A denied call stays denied for the policy's `deny_cache_seconds`, so that an agent cannot retry until a language model
 allows the call. `PermitEvaluator` also tells the policy how often an agent was denied recently.
 
-The memory is divided by account, which is one agent's fixed name at one enforcement point. One agent can serve many
+The memory is divided by *account*, which is one agent at one enforcement point (a sidecar). An account goes by the part
+of the name that the agent cannot choose, so it includes the sub-agents that the agent invents. One agent can serve many
 customers, who must not suffer for each other. A denial therefore applies only to its own context and conversation, and
 a full account forgets some of its denials instead of refusing further calls.
 """
@@ -46,7 +47,7 @@ class _AccountDenials:
     recent_ms: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_ACCOUNT_DENIALS))
     """The times of the account's recent denials, oldest first."""
     cached: dict[tuple[str, str], _Denial] = field(default_factory=dict)
-    """The cached denials by `_call_key` and the head of the call's transcript, oldest first."""
+    """The cached denials by `_call_key` and the digest (*head*) of the call's conversation, oldest first."""
 
     @property
     def size(self) -> int:

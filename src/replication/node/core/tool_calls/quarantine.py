@@ -1,11 +1,13 @@
 """Turns one voter's count of attacks into proposals and votes on quarantines.
 
 An attack is a call that this voter's policy denied with `Finding.is_attack`, or that was denied in review with
-`ATTACK_MARK`. It counts for the agent's fixed name, the *target*, whose policy file sets the threshold and the window.
+`ATTACK_MARK`. It counts for the *target*, the part of the agent's name that the agent cannot choose. The target's
+policy file sets a threshold and a time window, such as five attacks in ten minutes.
 
-At the threshold, the voter approves any open quarantine of the target that ends within one window, and ignores the
-proposal's evidence and proposer. A vote cannot be withdrawn, so a faulty voter could complete a longer proposal long
-after the counts have expired. The voter casts no other vote, so approvers can decide everything else.
+Once the count reaches the threshold, the voter *supports* a quarantine: it approves any open proposal to quarantine the
+target, whatever its evidence and proposer, provided that voting ends within one window. A vote cannot be withdrawn, so
+if voting lasted longer, a faulty voter could add the deciding vote long after the counts have expired. The voter casts
+no other vote, so approvers can decide everything else.
 
 The voter also proposes the quarantine itself. Only a hold that is in force stops it from doing so, because a faulty
 voter controls its own proposals and could close them at any time.
@@ -109,7 +111,10 @@ class Actions:
 
 @dataclass(frozen=True, slots=True)
 class QuarantineStats:
-    """The values of a voter's quarantine metrics. The counters start at 0 with each process."""
+    """The values of a voter's quarantine metrics. The counters start at 0 with each process.
+
+    `counted` has the attacks by cause, and `undecided` is the number of supported quarantines that are not in force.
+    """
 
     counted: Counter[str] = field(default_factory=Counter)
     proposed: int = 0
@@ -144,6 +149,8 @@ class _SupportedQuarantine:
 
 
 class _Slot(NamedTuple):
+    """The enforcement point against whose quota an automatic proposal counts, and until when (see `_take_slot`)."""
+
     enforcer: str
     until_ms: int
 
@@ -176,9 +183,10 @@ class QuarantinePolicy:
         self._max_calls = max_calls
         self._counts = CallCounts(self._rule, stored)
         self._cases: dict[str, _SupportedQuarantine] = {}
+        """The quarantines that this voter supports and that are not in force yet, by target."""
         self._slots: dict[str, _Slot] = {}
         self._own: dict[str, str] = {}
-        """This voter's open automatic proposals, by digest."""
+        """The target of each of this voter's open automatic proposals, by the proposal's digest."""
         self._unsupported: set[str] = set()
         """The digests in `_own` whose targets are now below the threshold, normally because of a release."""
         self._marks: dict[str, set[str]] = {}

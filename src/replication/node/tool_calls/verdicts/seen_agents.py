@@ -3,8 +3,9 @@
 The audit log does not see an agent that only makes ordinary calls, so this table is how an operator can list it. The
 table is written in the transaction that moves verdicts into the database, so it counts each verdict exactly once.
 
-An agent can invent any number of sub-agent names, so each enforcement point has its own rows. When a limit is reached,
-the party that adds a name pays for it:
+An agent such as `crew` can invent any number of sub-agent names such as `crew/writer`, which all belong to its
+*account*. Each enforcement point (sidecar) therefore has its own rows. When a limit is reached, the party that adds a
+name pays for it:
 
 * An account that already has sub-agents replaces its own least recently seen sub-agent.
 * Otherwise, the enforcement point replaces its own least recently seen row.
@@ -97,7 +98,7 @@ class SeenAgentTable:
 
     def note(self, enforcer: str, accounts: Sequence[str], verdicts: Sequence[PermitVerdict], now_ms: int) -> None:
         """Remember verdicts, each with its account, for the next `write`. This takes constant time."""
-        if verdicts[0].enforcer == enforcer:  # A probe is charged to another name, and is not a call of an agent.
+        if verdicts[0].enforcer == enforcer:  # The names differ for a test request of `acp doctor`, which is skipped.
             self._batches.append((enforcer, accounts, verdicts, now_ms))
 
     def write(self) -> None:

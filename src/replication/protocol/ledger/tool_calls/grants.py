@@ -53,15 +53,17 @@ def grant_error(proposal: Proposal) -> str:
 
 
 def check_grant(state: State, proposal: Proposal) -> CheckResult | None:
-    """Reject a grant that has ended, would last too long or has no room.
+    """Reject a grant that has ended, would last too long, or exceeds the number of grants for its agent or cluster.
 
-    Open proposals take no room. Otherwise a faulty voter could keep an agent from getting any grant.
+    Only grants in force count toward those numbers. If open proposals counted too, a faulty voter could keep an agent
+    from getting any grant.
     """
     if proposal.grant is None:
         return None
     life_ms = proposal.grant.ends_ms - state.time_ms
     if not 0 < life_ms <= MAX_GRANT_MS:
         message = f"a grant must end within the next {MAX_GRANT_DAYS} days. Choose another date"
+        # An end in the past is refused for good, whereas a distant end becomes valid as time passes.
         return CheckResult(refused(Reason.GRANT_REFUSED, message), final=life_ms <= 0)
     if not state.grants.has_room(proposal.target):
         message = (

@@ -38,10 +38,11 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
 
     Attributes:
         has_transcript: Whether the voter had a transcript for the call.
-        continues: The ID of the call of an earlier line in the file, and the number of entries at the beginning of that
-            call's transcript with which this call's transcript begins.
+        continues: A pair (ID, n) if this call's transcript begins with the first n entries of the transcript of the
+            earlier call with that ID. The line then omits those entries.
         declared_at: The position of each of the line's `tools` among the line's entries.
-        fixed_parts: The number of leading parts of the agent's name that select its policy file.
+        fixed_parts: The number of leading parts of the agent's name that select its policy file. With 1, the agent
+            `crew/writer` gets the file for `crew`.
     """
 
     enforcer: Name
@@ -55,7 +56,7 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
 
 
 class _Written(NamedTuple):
-    """The call whose line contains a transcript's last entry, and the head that identifies the conversation."""
+    """Where a transcript was written: the call whose line has its last entry, and a digest for its conversation."""
 
     call: str
     conversation: str
@@ -74,6 +75,7 @@ class RecordingEncoder:
 
     def __init__(self) -> None:
         self._written: dict[str, _Written] = {}
+        """Every transcript in the file, and each of its beginnings, by its *head*, the digest of all its entries."""
 
     @property
     def entry_count(self) -> int:

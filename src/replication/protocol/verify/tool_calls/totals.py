@@ -21,7 +21,12 @@ from replication.protocol.verify.errors import require
 
 
 class TotalsReplay:
-    """A lower bound on each total. A ledger that is short of buckets counts amounts for longer, and refuses more."""
+    """The total of each limit, computed again from the audit log.
+
+    A total consists of *buckets*, each with an amount and the time at which it stops counting. A ledger that runs short
+    of buckets counts some amounts for longer. The totals here are therefore a lower bound on the ledger's, and never
+    reject a call that a correct ledger accepted.
+    """
 
     def __init__(self) -> None:
         self._time_ms = 0
@@ -30,6 +35,7 @@ class TotalsReplay:
         self._charged: dict[str, int] = {}
         """The time at which the verdicts of each charged request expire."""
         self._sweep_size = 0
+        """The number of totals and requests above which `begin_block` next drops the expired ones."""
 
     def resume(self, saved: dict[str, Any]) -> None:
         """Start from the saved state of a checkpoint."""
@@ -37,7 +43,7 @@ class TotalsReplay:
         self._charged = {request: last_ms for request, (last_ms, _) in saved["charged_calls"].items()}
         for key, buckets in saved["buckets"].items():
             for end_ms, units in buckets:
-                self._add(key, end_ms, Fraction(int(units), 10**18))
+                self._add(key, end_ms, Fraction(int(units), 10**18))  # Amounts are saved in units of 1e-18.
 
     def begin_block(self, time_ms: int, *, is_repair: bool) -> None:
         """Move to the time of the next block. A clock repair revives no amount that expired at a false time."""
@@ -63,6 +69,8 @@ class TotalsReplay:
 
     def approve(self, call: PendingCall) -> None:
         """Check that an approved call exceeds only the limits of which its approvers were warned, and count it."""
+        # `excess` points to the charges that a voter saw exceed their limit. The approvers count as warned if at least
+        # half of the verdicts say so, and the limit lets approvers exceed it.
         warnings = Counter[Charge]()
         for verdict in call.verdicts.values():
             warnings.update({verdict.charges[index] for index in verdict.excess if index < len(verdict.charges)})
@@ -70,9 +78,12 @@ class TotalsReplay:
         self._count({charge for verdict in call.verdicts.values() for charge in verdict.charges}, warned)
 
     def _count(self, charges: Collection[Charge], warned: Iterable[Charge]) -> None:
+        """Add a call's charges to their totals, and check the limit of each charge that is not in `warned`."""
         for key in {charge.key for charge in charges}:
             live = {end: amount for end, amount in self._amounts[key].items() if end > self._time_ms}
             end_ms = self._time_ms + _window_ms(key)
+            # As in the ledger, the calls within one sixtieth of the window share a bucket, which ends with the newest
+            # call. If the voters state different amounts for this call, the largest counts.
             step_ms = (_window_ms(key) + 59) // 60
             shared = [live.pop(end) for end in list(live) if (end - 1) // step_ms == (end_ms - 1) // step_ms]
             self._amounts[key] = live
@@ -86,4 +97,5 @@ class TotalsReplay:
 
 
 def _window_ms(key: str) -> int:
+    """Return the window in a `Charge.key`, which has the form "LIMIT WINDOW_MS PER"."""
     return int(key.split(" ")[1])
