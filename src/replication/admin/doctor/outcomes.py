@@ -35,6 +35,7 @@ PUBLISHER_ADVICE: Final = "Check the publisher (acp service publish or acp up), 
 _ADVICE_BY_REASON: Final[Mapping[str, str]] = {
     Reason.AUDIT_LOG_QUOTA_EXCEEDED: ARCHIVE_ADVICE,
     Reason.TOO_MANY_PROPOSALS: "Decide or close the proposals that acp proposal list --open shows.",
+    # A limit's setting `per` keeps one total for each value of an expression, and the ledger bounds their number.
     Reason.NOT_WITHIN_LIMIT: "Shorten the window of the limit, or choose a per with fewer values.",
     Reason.TOO_MANY_RESTRICTIONS: "Reject or release the agent's older restrictions, or quarantine the agent.",
 }
@@ -58,24 +59,35 @@ def diagnose_refusals(refusals: Mapping[str, Sequence[LedgerRefusal]], quorum: i
         # A node that refuses the operation for everyone also refuses it for this client or agent.
         refusing_everyone = groups.get((operation, "", ""), {})
         quorum_refuses = len(by_node.keys() | refusing_everyone.keys()) >= quorum
-        is_review = operation == Operation.REVIEWS
-        # Reviews count against the quota of an agent, and the other operations against that of a client.
-        is_own_quota = bool(agent if is_review else client)
+        yield _refusal_finding(operation, client, agent, by_node, quorum_refuses=quorum_refuses)
 
-        for_agent = f" for {agent}" if agent else ""
-        from_client = f" from {client}" if client else ""
-        problems = {refusal.reason: _first_sentence(refusal.message) for refusal in by_node.values()}
-        advice = [_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in problems]
-        yield DoctorFinding(
-            # Once a quorum refuses, the remaining voters may all be faulty. A spent quota hurts only its owner.
-            severity=Severity.CRITICAL if quorum_refuses and not is_own_quota else Severity.WARNING,
-            subject=", ".join(by_node),
-            message=f"{operation}{for_agent}{from_client} are refused: {'; '.join(problems.values())}",
-            advice=" ".join(advice),
-            # A tool call goes to another voter if the first one refuses it, so a few refusals fail no call.
-            impact=Availability.IMPAIRED if quorum_refuses and is_review else Availability.HEALTHY,
-            kind="spent-quota" if is_own_quota else "refusal",
-        )
+
+def _refusal_finding(
+    operation: str, client: str, agent: str, by_node: Mapping[str, LedgerRefusal], *, quorum_refuses: bool
+) -> DoctorFinding:
+    """Return the finding for one refused operation. `client` and `agent` are empty if it is refused for everyone."""
+    is_review = operation == Operation.REVIEWS
+    # Each agent has a quota for its reviews, and each client has one for the other operations.
+    is_own_quota = bool(agent if is_review else client)
+
+    # The severity says how soon an operator must act. A client can go to another voter if one refuses, until a quorum
+    # does and the remaining voters may all be faulty. Even then, a spent quota hurts only its owner.
+    severity = Severity.CRITICAL if quorum_refuses and not is_own_quota else Severity.WARNING
+    # The impact says whether agents' tool calls fail, which only refused reviews can cause. A refused quarantine is
+    # therefore critical, although it leaves the cluster healthy for agents.
+    impact = Availability.IMPAIRED if quorum_refuses and is_review else Availability.HEALTHY
+
+    whose = (f" for {agent}" if agent else "") + (f" from {client}" if client else "")
+    problems = {refusal.reason: _first_sentence(refusal.message) for refusal in by_node.values()}
+    advice = [_ADVICE_BY_REASON.get(reason, f"Look up {reason} in the error reference.") for reason in problems]
+    return DoctorFinding(
+        severity=severity,
+        subject=", ".join(by_node),
+        message=f"{operation}{whose} are refused: {'; '.join(problems.values())}",
+        advice=" ".join(advice),
+        impact=impact,
+        kind="spent-quota" if is_own_quota else "refusal",
+    )
 
 
 def _first_sentence(message: str) -> str:

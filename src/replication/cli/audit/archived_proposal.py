@@ -107,16 +107,18 @@ class ArchivedProposal:
                 later archive.
         """
         number = parse_proposal_id(self._id)
-        # Only archives with blocks between `first_height` and `last_height` can have entries of the proposal.
-        first_height = _height_to_start_at(archives, number)
-        last_height = sys.maxsize  # It is unknown so far where the proposal's entries end.
-        read_height = -1  # The last block of the latest archive that was read. Copies of that archive end there too.
+        start_height = _height_to_start_at(archives, number)
+        read_up_to = -1  # The last block of the archive that was read last.
         has_tally = False
+        may_continue = True  # Whether the blocks after `read_up_to` can have further entries of the proposal.
         for archive in archives:
-            if archive.last < first_height or archive.first > last_height:
+            if archive.last < start_height:
+                continue  # The proposal did not exist yet.
+            if archive.first > read_up_to and not may_continue:
                 continue
-            # Until the tally is found, every copy is read, because a forged copy can omit the proposal.
-            if has_tally and archive.last <= read_height:
+            # This is another voter's copy of blocks that were read. It matters only while the tally is missing, because
+            # the first copy may have been forged to omit the proposal.
+            if archive.last <= read_up_to and has_tally:
                 continue
             try:
                 with naming(archive.path):
@@ -128,10 +130,9 @@ class ArchivedProposal:
                 continue
             if has_tally and not with_receipts:
                 break
-            read_height = archive.last
+            read_up_to = archive.last
             # If the proposal is older than this archive and does not appear in it, later archives will not have it.
-            may_appear_later = is_mentioned or _proposals_before(archive) < number
-            last_height = sys.maxsize if may_appear_later else archive.last
+            may_continue = is_mentioned or _proposals_before(archive) < number
         return has_tally
 
     def info(self) -> ProposalInfo:

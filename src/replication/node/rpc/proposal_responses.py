@@ -68,16 +68,65 @@ def proposal_info(store: Store, row: ProposalRow, *, listed: bool = False) -> Pr
             the votes of a decided proposal. A governance proposal keeps its evidence, which is all that describes it.
     """
     proposal = store.chain.proposal_of(row.entry)
-    tally_entry = None if row.tally is None else store.chain.entry(row.tally)
-    # A proposal is either open or has a tally. `cause` says how its voting will end at the deadline, or how it ended.
-    if (still_open := store.state.open.get(proposal.digest)) is not None:
-        opened_ms, cause = still_open.proposed_ms, still_open.deadline[1]  # The deadline is a pair of time and cause.
-    else:
-        tally = _data(tally_entry, Tally)
-        opened_ms, cause = tally.proposed_ms, tally.cause
-    # `fixed_parts` is the number of leading parts of the agent's name that the agent could not choose.
+    if row.tally is None:
+        return _describe_open(store, row, store.state.open[proposal.digest], listed=listed)
+    return _describe_finished(store, row, proposal, store.chain.entry(row.tally), listed=listed)
+
+
+def _describe_open(store: Store, row: ProposalRow, still_open: OpenProposal, *, listed: bool) -> ProposalInfo:
+    """Describe an open proposal, with its votes and the conditions for approval that they do not meet yet."""
+    proposal = still_open.proposal
+    _, ending = still_open.deadline
+    # A release ends some of the holds on an agent. Before they approve it, voters must see which holds would remain.
+    holds = _holds_around(store.state, proposal.target) if proposal.action == RELEASE else []
+    return replace(
+        _describe(store, row, proposal, still_open.proposed_ms, expires=ending == TallyCause.EXPIRED, listed=listed),
+        votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in still_open.votes.values()),
+        approvals=_approvals(store, still_open.approvals),
+        missing=tuple(UnmetCondition(gap.condition, gap.count, gap.voters) for gap in still_open.poll.missing()),
+        is_stop=_is_standard_stop(proposal, store.state.rules_of(still_open.epoch)),
+        ends=tuple(copy_into(HoldInfo, hold) for hold in holds if hold.is_ended_by(proposal)),
+        remaining=tuple(copy_into(HoldInfo, hold) for hold in holds if not listed and not hold.is_ended_by(proposal)),
+    )
+
+
+def _describe_finished(
+    store: Store, row: ProposalRow, proposal: Proposal, tally_entry: Entry, *, listed: bool
+) -> ProposalInfo:
+    """Describe a finished proposal, with its tally, the counted and the late votes, and the executors' receipts."""
+    tally = _data(tally_entry, Tally)
+    info = replace(
+        _describe(store, row, proposal, tally.proposed_ms, expires=tally.cause == TallyCause.EXPIRED, listed=listed),
+        decided_ms=tally_entry.time_ms,
+        tally=_tally_info(tally_entry) if not listed or tally.cause in _CALL_ENDINGS else None,
+    )
+    if listed:
+        return info
+    counted_ballots = [store.chain.entry(vote.entry) for vote in tally.votes.values()]
+    late_ballots = store.proposals.ballots_of(late_key(info.id), 0, MAX_VOTERS)
+    return replace(
+        info,
+        votes=tuple(_vote_in(ballot, info.digest) for ballot in counted_ballots),
+        late_votes=tuple(_vote_in(ballot, info.digest) for ballot in late_ballots),
+        approvals=_approvals(store, tally.approvals),
+        receipts=tuple(_receipt(store.chain.entry(sequence)) for sequence in row.reports),
+    )
+
+
+def _describe(
+    store: Store, row: ProposalRow, proposal: Proposal, opened_ms: int, *, expires: bool, listed: bool
+) -> ProposalInfo:
+    """Describe what does not change while a proposal is voted on: what it asks for, and its two deadlines.
+
+    When the voting window *closes*, the votes so far are counted. When a proposal *expires*, it ends without a count.
+    `expires` is true if the latter ends this proposal, or will end it unless the votes decide it first.
+    """
+    lifetime_ms = min(proposal.expiry_ms or MAX_LIFETIME_MS, MAX_LIFETIME_MS)
+    # A proposer could exclude slow voters with a window that is shorter than the rules', so such a window is an expiry.
+    if expires and proposal.window_ms:
+        lifetime_ms = min(lifetime_ms, proposal.window_ms)
+    # Two kinds of proposal name a tool: a call in review, and a grant, which declares one argument value trustworthy.
     tool, fixed_parts = tool_of(proposal)
-    shows_tally = not listed or cause in _CALL_ENDINGS
     info = copy_into(
         ProposalInfo,
         proposal,
@@ -87,30 +136,17 @@ def proposal_info(store: Store, row: ProposalRow, *, listed: bool = False) -> Pr
         evidence=None if listed and proposal.action != GOVERNANCE else _evidence(store, row.number, proposal),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
-        tally=_tally_info(tally_entry) if tally_entry is not None and shows_tally else None,
         created_ms=opened_ms,
         closes_ms=opened_ms + proposal.window_ms if proposal.window_ms else 0,
-        expires_ms=opened_ms + _lifetime_ms(proposal, cause),
-        decided_ms=0 if tally_entry is None else tally_entry.time_ms,
+        expires_ms=opened_ms + lifetime_ms,
+        decided_ms=0,
         tool=tool,
         fixed_parts=fixed_parts,
         grant=None if proposal.grant is None else grant_info(store, row.number, proposal.target, proposal.grant).grant,
     )
-    if proposal.call is not None and not listed:
-        info = with_verdicts(info, store, row.number, proposal.call, is_open=still_open is not None)
-    if still_open is not None:
-        return _with_progress(info, store, still_open, listed=listed)
-    # The proposal is not open, so `tally` was read above.
-    return info if listed else _with_final_votes(info, store, row, tally)
-
-
-def _lifetime_ms(proposal: Proposal, cause: TallyCause) -> int:
-    """Return the time from the opening of a proposal to its expiry. `cause` says how its voting ends."""
-    lifetime_ms = min(proposal.expiry_ms or MAX_LIFETIME_MS, MAX_LIFETIME_MS)
-    # A voting window that is shorter than the voting rules allow ends with an expiry, and not with a count.
-    if cause == TallyCause.EXPIRED and proposal.window_ms:
-        return min(lifetime_ms, proposal.window_ms)
-    return lifetime_ms
+    if proposal.call is None or listed:
+        return info
+    return with_verdicts(info, store, row.number, proposal.call, is_open=row.tally is None)
 
 
 def _tally_info(audit_entry: Entry) -> TallyInfo:
@@ -118,35 +154,6 @@ def _tally_info(audit_entry: Entry) -> TallyInfo:
     closed_by = "" if tally.close is None else tally.close.record.requested_by
     return copy_into(
         TallyInfo, tally, decision=Decision(tally.decision), entry=audit_entry.sequence, requested_by=closed_by
-    )
-
-
-def _with_progress(info: ProposalInfo, store: Store, still_open: OpenProposal, *, listed: bool) -> ProposalInfo:
-    """Add the votes on an open proposal, and the conditions of the voting rules that they do not meet yet."""
-    proposal = still_open.proposal
-    # Before they approve a release, voters must see which holds it would end and which would remain.
-    held = _holds_around(store.state, proposal.target) if proposal.action == RELEASE else []
-    return replace(
-        info,
-        votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in still_open.votes.values()),
-        approvals=_approvals(store, still_open.approvals),
-        missing=tuple(UnmetCondition(gap.condition, gap.count, gap.voters) for gap in still_open.poll.missing()),
-        is_stop=_is_standard_stop(proposal, store.state.rules_of(still_open.epoch)),
-        ends=tuple(copy_into(HoldInfo, hold) for hold in held if hold.is_ended_by(proposal)),
-        remaining=() if listed else tuple(copy_into(HoldInfo, hold) for hold in held if not hold.is_ended_by(proposal)),
-    )
-
-
-def _with_final_votes(info: ProposalInfo, store: Store, row: ProposalRow, tally: Tally) -> ProposalInfo:
-    """Add the votes that a tally has counted, the votes that came after it, and the executors' receipts."""
-    counted_ballots = [store.chain.entry(vote.entry) for vote in tally.votes.values()]
-    late_ballots = store.proposals.ballots_of(late_key(info.id), 0, MAX_VOTERS)
-    return replace(
-        info,
-        votes=tuple(_vote_in(ballot, info.digest) for ballot in counted_ballots),
-        late_votes=tuple(_vote_in(ballot, info.digest) for ballot in late_ballots),
-        approvals=_approvals(store, tally.approvals),
-        receipts=tuple(_receipt(store.chain.entry(sequence)) for sequence in row.reports),
     )
 
 

@@ -69,7 +69,11 @@ def trace_sources(
 def _walk_back(
     source: Source | None, conversation: Conversation, sources: Sequence[Source], budget: Budget
 ) -> tuple[tuple[Cause, ...], list[Search]]:
-    """Return the chain of causes behind one source, latest first, and the searches that were made for it."""
+    """Return the chain of causes behind one source, latest first, and the searches that were made for it.
+
+    Each round of the loop takes one step of the example above: from the result `source` to the call behind it, and from
+    that call's value to the earlier entry of `sources` that contains it. A `Search` is the outcome of looking there.
+    """
     causes: list[Cause] = []
     all_searches: list[Search] = []
     # If the budget runs out or a call's arguments cannot be parsed, the chain so far is still useful.
@@ -78,19 +82,10 @@ def _walk_back(
         # untrusted in itself, like the ticket, and ends the chain.
         while source and source.position in conversation.calls and len(causes) < MAX_CAUSES:
             budget.charge(steps=source.position // _ENTRIES_PER_STEP)
-            entries = source.transcript.since(0)
+            entries = list(source.transcript)
+            call_position, values, is_action = _call_behind(source.position, entries, conversation, budget)
 
-            # Usually the call that returned the result is to blame. But suppose that `update_contact` saved an
-            # attacker's address, and `get_contact` read it back. All values of `get_contact` are then trusted, and its
-            # result is distrusted as `STORED`. The chain continues with the action that saved the value,
-            # `storing_call`.
-            call_position = conversation.calls[source.position]
-            values = _untrusted_values(entries[call_position], conversation, budget)
-            is_action = not values and conversation.distrust[source.position] is Distrust.STORED
-            if is_action:
-                call_position = conversation.storing_call
-                values = _untrusted_values(entries[call_position], conversation, budget)
-
+            # Find where the agent got those values, which must have been before it made the call.
             earlier_sources = [item for item in sources if item.position < call_position]
             searches = [search_value(value, earlier_sources, budget) for value in values]
             if not searches:  # The call is still a cause, although no value of it can be named.
@@ -110,6 +105,23 @@ def _walk_back(
                 )
             )
     return tuple(causes), all_searches
+
+
+def _call_behind(
+    result_position: int, entries: Sequence[TranscriptEntry], conversation: Conversation, budget: Budget
+) -> tuple[int, list[str], bool]:
+    """Return the call that made a result untrusted: its position, its untrusted values, and whether it is an action.
+
+    Usually that is the call that returned the result, like `find_user("Alice")`. But suppose that `update_contact`
+    saved an attacker's address, and `get_contact` read it back. The values of `get_contact` are then all trusted, and
+    the action `update_contact` is to blame. The origin check cannot know what an action has changed, so it distrusts
+    all later results after the first such action, which it remembers as `storing_call`.
+    """
+    call_position = conversation.calls[result_position]
+    values = _untrusted_values(entries[call_position], conversation, budget)
+    if values or conversation.distrust[result_position] is not Distrust.STORED:
+        return call_position, values, False
+    return conversation.storing_call, _untrusted_values(entries[conversation.storing_call], conversation, budget), True
 
 
 def _untrusted_values(call: TranscriptEntry, conversation: Conversation, budget: Budget) -> list[str]:
