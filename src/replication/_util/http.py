@@ -110,7 +110,11 @@ class _Parser(h11.Connection):
             head = re.split(rb"\n\r?\n", self.trailing_data[0], maxsplit=1)[0]
             if head.rstrip().count(b"\n") > MAX_HEADERS:
                 raise h11.RemoteProtocolError("the request has too many headers")
-        return super().next_event()
+        event = super().next_event()
+        # To h11, a successful answer to CONNECT opens a tunnel. It would reject the body, and uvicorn would log that.
+        if isinstance(event, h11.Request) and event.method == b"CONNECT":
+            raise h11.RemoteProtocolError("this server is not a proxy")
+        return event
 
     def send(self, event: h11.Event) -> Any:
         """Return the bytes to write for an event.

@@ -312,16 +312,21 @@ class Listener:
 
     async def serve(self, *sockets: socket.socket) -> None:
         """Accept connections on listening sockets until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            for listener in sockets:
-                listener.setblocking(False)
-                tasks.create_task(self._accept(listener, tasks))
-            while True:
-                await self._has_connections.wait()
-                await asyncio.sleep(SWEEP_SECONDS)
-                self._sweep()
-                if not self._connections:
-                    self._has_connections.clear()
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for listener in sockets:
+                    listener.setblocking(False)
+                    tasks.create_task(self._accept(listener, tasks))
+                while True:
+                    await self._has_connections.wait()
+                    await asyncio.sleep(SWEEP_SECONDS)
+                    self._sweep()
+                    if not self._connections:
+                        self._has_connections.clear()
+        finally:
+            for connection in self._connections:
+                if connection.transport is None:  # No protocol will answer this client, so it must not keep waiting.
+                    connection.end()
 
     async def _accept(self, listener: socket.socket, tasks: asyncio.TaskGroup) -> None:
         for attempt in itertools.count(1):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
+from functools import reduce
+from operator import getitem
 from typing import Any, NoReturn, TypeVar
 
 from replication._util.codec import from_builtins
@@ -89,7 +91,7 @@ def edit_toml(text: str, wanted: Mapping[str, Any], comments: Mapping[str, str] 
     try:
         # tomlkit cannot read a byte order mark, and ends the lines that it adds with a line feed.
         document: Any = tomlkit.parse(text.removeprefix("\ufeff").replace("\r\n", "\n"))
-        _edit_table(document, present, wanted)
+        _edit_table(document, (), present, wanted)
         for key, comment in (comments or {}).items():
             if key in wanted and key not in present:
                 document.item(key).comment(comment)
@@ -111,29 +113,33 @@ def _without_empty(table: Mapping[str, Any], present: Mapping[str, Any]) -> dict
     return {key: value for key, value in values.items() if value not in (None, {}) or value == present.get(key) == {}}
 
 
-def _edit_table(table: Any, present: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-    """Change a table of tomlkit, which has the values in `present`.
+def _edit_table(document: Any, path: tuple[str, ...], present: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+    """Change the table at `path` in a document of tomlkit. The table has the values in `present`.
 
     To tomlkit, the comments above a header are the end of the previous table. They must neither be deleted with that
     table, nor be separated from their header by a new key.
     """
     import tomlkit
 
-    body = table.value.body if _has_header(table) else []
+    # For dotted keys, tomlkit returns a view that is out of date after one change, so each change looks it up again.
+    def table() -> Any:
+        return reduce(getitem, path, document)
+
+    body = table().value.body if _has_header(table()) else []
     ending: list[Any] = []
     while body and body[-1][0] is None and body[-1][1].as_string():
         ending.insert(0, body.pop())
     for key, value in wanted.items():
         if isinstance(value, dict) and isinstance(present.get(key), dict):
-            _edit_table(table[key], present[key], value)
+            _edit_table(document, (*path, key), present[key], value)
         elif value != present.get(key):
-            table[key] = value
+            table()[key] = value
     for key in present.keys() - wanted.keys():
-        if _has_header(removed := table[key]):
+        if _has_header(removed := table()[key]):
             removed.clear()
-            table[key] = tomlkit.table(is_super_table=True).add(tomlkit.ws(removed.as_string()))  # It has no header.
+            table()[key] = tomlkit.table(is_super_table=True).add(tomlkit.ws(removed.as_string()))  # It has no header.
         else:
-            del table[key]
+            del table()[key]
     body += ending
 
 

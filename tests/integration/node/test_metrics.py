@@ -22,7 +22,7 @@ from tests.support.node.snapshots import snapshot, status, summary
 from tests.support.served_http import WAIT_SECONDS, ServedHttp
 
 from replication._util.metrics import MetricDescription
-from replication._util.monitoring import MAX_CONNECTIONS, HttpResponse, serve_monitoring
+from replication._util.monitoring import MAX_CONNECTIONS, HttpResponse, metrics_and_checks, serve_monitoring
 from replication.api.messages.cluster import PolicyInfo
 from replication.node.metrics import exporter as metrics
 from replication.node.metrics.exporter import (
@@ -234,6 +234,38 @@ def test_livez_does_not_wait_for_the_turns_of_other_connections(listener: Served
         connections = [stack.enter_context(listener.connect()) for _ in range(10)]
         assert listener.get("/livez")[0] == 200, "the server has accepted the earlier connections"
         assert asyncio.run_coroutine_threadsafe(count_answers(connections), listener.loop).result() == 10
+
+
+def test_monitoring_server_refuses_connect_without_logging(
+    listener: ServedHttp, caplog: pytest.LogCaptureFixture
+) -> None:
+    with listener.connect() as connection:
+        connection.sendall(b"CONNECT /livez HTTP/1.1\r\nHost: a\r\n\r\n")
+        assert connection.makefile("rb").read().startswith(b"HTTP/1.1 400")
+    assert listener.get("/livez")[0] == 200
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("iterations", range(1, 8))
+def test_monitoring_server_that_stops_leaves_no_accepted_probe_waiting(iterations: int) -> None:
+    """A starting node stops one server, and passes the listening socket to another."""
+
+    async def serve_briefly(listening: socket.socket) -> asyncio.Task[None]:
+        serving = asyncio.create_task(serve_monitoring(listening, metrics_and_checks(PlatformCollector(None), {})))
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        serving.cancel()
+        await asyncio.wait([serving])
+        return serving  # Its traceback keeps the garbage collector from closing a forgotten connection.
+
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        socket.create_connection(listening.getsockname()) as probe,
+    ):
+        probe.sendall(LIVEZ)
+        _serving = asyncio.run(serve_briefly(listening))
+        # The probe has an answer, was closed, or is still in the queue of the listening socket.
+        assert select.select([probe, listening], [], [], WAIT_SECONDS)[0]
 
 
 def test_monitoring_server_survives_malformed_requests(listener: ServedHttp) -> None:

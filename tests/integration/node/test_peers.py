@@ -162,7 +162,8 @@ class Peer:
         self.refused.append(sender)
 
     async def read(self, function: Callable[[Any], Any]) -> Any:
-        return function(SimpleNamespace(blocks=lambda *_: [], state=self, base=SimpleNamespace(height=0)))
+        chain = SimpleNamespace(blocks=lambda *_: [], base=SimpleNamespace(height=0))
+        return function(SimpleNamespace(chain=chain, state=self))
 
     async def newest_commit(self) -> Any:
         return self.commit

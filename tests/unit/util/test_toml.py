@@ -81,6 +81,13 @@ def test_edit_toml_in_any_layout_changes_the_values_and_keeps_the_comments(
     assert (edited == text) == (parse_toml(edited) == parse_toml(text))
 
 
+@given(st.permutations(["p.a", "p.b", "p.c", "p.d", "q.a", "r"]), st.sets(st.sampled_from("abcde")))
+def test_edit_toml_with_several_changes_among_dotted_keys_makes_them_all(keys: list[str], kept: set[str]) -> None:
+    text = "".join(f"{key} = 1\n" for key in keys)
+    wanted = {"q": {"a": 1}, "r": 1} | ({"p": dict.fromkeys(sorted(kept), 2)} if kept else {})
+    assert parse_toml(edit_toml(text, wanted)) == wanted
+
+
 def test_edit_toml_leaves_a_comment_above_its_header() -> None:
     text = "[pins]\nx = 1\n\n# About the log.\n[log]\nlevel = 1\n"
     assert edit_toml(text, {"pins": {"x": 1, "y": 2}, "log": {"level": 1}}) == text.replace("x = 1", "x = 1\ny = 2")

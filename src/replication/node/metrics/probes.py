@@ -15,6 +15,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from contextlib import suppress
 from http import HTTPStatus
+from importlib import import_module
 from typing import Final, Self
 
 from replication._util.errors import ListenError
@@ -72,6 +73,8 @@ class StartupProbes:
 
     def __enter__(self) -> Self:
         if self._address:
+            # The thread would import the HTTP server so slowly, beside the starting node, that it answered no probe.
+            import_module("replication._util.http")
             with suppress(ListenError):  # The node reports the error, unless its directory is in use.
                 self._socket = listen_at(self._address, _SETTING)
                 self._thread = threading.Thread(target=asyncio.run, args=[self._serve(self._socket)], daemon=True)

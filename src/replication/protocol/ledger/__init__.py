@@ -1,6 +1,6 @@
 """The replicated state machine: the rules that tally the votes, and turn ordered commands into audit entries.
 
-    command --admission, validate--> audit entries --apply--> state
+    command -> (admission, validate) -> audit entries -> (apply) -> state
 
 The package is deterministic, so the same blocks produce the same audit entries on every node. The only time is the
 block time, and the linter bans clocks, randomness and I/O. `replication.node.storage` writes the results to disk.
