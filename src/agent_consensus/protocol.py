@@ -30,24 +30,32 @@ AGENT_HEADER: Final = "X-Agent-Id"
 """The header in which a gateway names the agent, or in which an agent names one of its sub-agents."""
 
 MAX_KEY_LENGTH: Final = 1024
-"""The maximum length of a conversation, an idempotency key, an identity or a step."""
+"""The maximum number of characters in each ID that a client sends with a call.
+
+These are the fields `conversation`, `idempotency_key`, `identity` and `step` of `PermitBody`. A *step* is the point at
+which a run has paused for an approval.
+"""
 
 MAX_REPORTED_KINDS: Final = 64
-"""The number of kinds of unrecognized items that a response lists, or that a client logs."""
+"""How many kinds of unrecognized messages and tool declarations a response lists, or a client logs, at most."""
 
 MAX_BODY_BYTES: Final = 8 * 1024 * 1024
-"""The maximum size of a request body. Long strings reach the voters as digests, so a body can exceed a permit."""
+"""The maximum size of the body of an HTTP request to the sidecar.
+
+It is far above `MAX_REQUEST_BYTES`, the limit of the permit request that the voters receive, because the body also has
+the conversation, and because long strings in the arguments reach the voters only as digests.
+"""
 
 assert MAX_TRANSCRIPT_BYTES + MAX_REQUEST_BYTES < MAX_BODY_BYTES, "a body must fit a call with its whole transcript"
 
 MAX_LIST_BYTES: Final = 16 * 2**20
-"""The size at which a list of calls ends, so that it fits into a client's response limit."""
+"""The size at which the sidecar cuts off a list of pending calls, so that it fits into `MAX_RESPONSE_BYTES`."""
 
 MAX_RESPONSE_BYTES: Final = MAX_LIST_BYTES + 2**20
 """The largest response that a client reads. It fits a full list of calls with the headers."""
 
 WAIT_STEP_SECONDS: Final = 10.0
-"""How long a call waits before the client checks whether there is a new proposal to log."""
+"""How long a client waits for approvers in one request. Between requests, it logs any new proposal for the call."""
 
 MAX_WAIT_SECONDS: Final = 50
 """The longest time for which one request can wait for approvers. Many HTTP clients give up after 60 seconds."""
@@ -64,7 +72,10 @@ IDLE_SECONDS: Final = 120.0
 """The time for which an idle connection is reused. A firewall can drop an older one without telling either side."""
 
 KEEP_ALIVE_SECONDS: Final = 3600
-"""The idle timeout of an authenticated connection. It exceeds any gateway's, because closing first fails a request."""
+"""How long the sidecar keeps an idle, authenticated connection open.
+
+A gateway should time out first, because a request fails if the sidecar closes the connection just as it is reused.
+"""
 
 assert IDLE_SECONDS < KEEP_ALIVE_SECONDS, "a client must not reuse a connection that the sidecar is closing"
 
@@ -93,6 +104,8 @@ def outcome_of(error: PermitError) -> Outcome:
     return next((outcome for outcome, kind in ERROR_CLASSES.items() if isinstance(error, kind)), Outcome.UNAVAILABLE)
 
 
+# The sidecar converts `messages` and `tools` into a transcript, the record of the conversation that the voters read.
+# In place of an item that it does not recognize, it writes a *gap*, an entry that says that content is missing.
 _Unrecognized = Annotated[
     list[str], Meta(description="The kinds of items in `messages` and `tools` that became gaps. Log each kind once.")
 ]
@@ -122,6 +135,7 @@ class CallBody(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, om
     ] = ""
 
 
+# The *head* of a transcript is a hash that covers all its entries, so it can stand for them in a later request.
 class TranscriptIncrement(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A transcript, as the entries that follow an earlier transcript of the same caller."""
 

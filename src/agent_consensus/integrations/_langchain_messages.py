@@ -1,9 +1,14 @@
 """Collects the transcript of a LangChain agent from its state and its model requests.
 
 `PermitMiddleware` reports each model request and each tool call to `LangChainCollector`, which keeps a `History` of
-what the model has read. Most of this module decides who wrote a message, because its class does not prove that: a
-`HumanMessage` can also be a summary, another agent's reply or a document that middleware has added. Such a message is
-recorded as untrusted text, since voters would otherwise take an instruction in it for the user's wish.
+what the model has read. The transcript that voters get from it has the system prompt, the tool declarations, the user's
+messages, the model's earlier tool calls and their results, but not the model's own prose or reasoning. Where content
+is missing, it has a *gap*, an entry that says so. `change_or_gap` and `convert_or_gap` record a gap if reading a
+message or a tool raises an exception, so that the agent keeps running.
+
+Most of this module decides who wrote a message, because its class does not prove that: a `HumanMessage` can also be a
+summary, another agent's reply or a document that middleware has added. Such a message is recorded as untrusted text,
+since voters would otherwise take an instruction in it for the user's wish.
 """
 
 from __future__ import annotations
@@ -86,6 +91,8 @@ class LangChainCollector:
         messages = _messages_in(request.state) or []
 
         def change(history: History) -> History:
+            # Each request repeats most of the previous one, so each step adds only what is new: `instruct` for the
+            # system prompt, `_observe` for the tools and the state's messages, and `include` for any other content.
             history = history.instruct(as_text(request.system_message.text) if request.system_message else "")
             history = self._observe(history, messages, request.tools, name)
             return history.include(_added_by_middleware(messages, request.messages))
@@ -105,7 +112,9 @@ class LangChainCollector:
         if not self._collector.is_enabled or not messages:
             return None
         key, history = self._find(messages, thread)
-        # `create_agent` shows each model request to its middleware, so an unknown run began in another process.
+        # `create_agent` shows each model request to its middleware, so a run without a stored history began in another
+        # process. Middleware there may have added text to a request, and the gap `UNSEEN_REQUEST` stands for that text.
+        # A delegated run, which is a sub-agent inside a tool, is exempt. It continues its caller's transcript.
         is_agent = request.runtime.config.get("metadata", {}).get("ls_integration") == "langchain_create_agent"
         if key is None and is_agent and not history.is_delegated:
             history = history.include([UNSEEN_REQUEST])
@@ -135,6 +144,7 @@ class LangChainCollector:
         self._collector.update(_DIRECT_CALLS, change)
 
     def _find(self, messages: list[Any], thread: Hashable) -> Observation:
+        """Return the run's stored history, or a new history with the key None."""
         for key in _keys(messages, thread):
             if (history := self._collector.find(key)) is not None:
                 return Observation(key, history)
@@ -145,6 +155,7 @@ class LangChainCollector:
             self._collector.store(key, observation.history, replaces=observation.key)
 
     def _observe(self, history: History, messages: list[Any], tools: list[Any], name: str | None) -> History:
+        """Add the tool declarations and the messages that the history lacks. `name` is the agent's own name."""
         history = history.include(entry for tool in tools for entry in self._declaration(tool))
         if not all(isinstance(message, BaseMessage) for message in messages):
             messages = convert_to_messages(messages)
@@ -160,6 +171,7 @@ class LangChainCollector:
 
 
 def _keys(messages: list[Any], thread: Hashable) -> Iterator[Hashable]:
+    """Return the keys under which the run's history may be stored, newest first."""
     if thread is not None:
         return iter([thread])
     return (_Anchor(message) for message in reversed(messages) if isinstance(message, AIMessage))
@@ -173,8 +185,10 @@ def _items(messages: list[Any], tools: Iterable[Any], name: str | None) -> Itera
     ends_run = {tool.name: tool.return_direct for tool in tools if isinstance(tool, BaseTool)}
     follows_result = False
     for message in map(vars, messages):
-        yield message, message["name"] not in (None, name) if "tool_calls" in message else follows_result
-        if message["type"] == "tool":
+        # Only a model's message has the field `tool_calls`, even if it calls no tool.
+        is_foreign = message["name"] not in (None, name) if "tool_calls" in message else follows_result
+        yield message, is_foreign
+        if message["type"] == "tool":  # If this result ends the run, the next message can be the user's again.
             is_last = ends_run.get(message["name"])
             if is_last is None:
                 is_last = str(message["content"]).startswith(_STRUCTURED_OUTPUT)

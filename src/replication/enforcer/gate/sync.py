@@ -8,6 +8,10 @@ this module.
 genesis file to the current voters and so say whose signatures count. Only if the list is at least as new as the current
 one does it fetch the bucket files with the holds. On the way, it notices a *rollback*: a cluster that has lost blocks
 which this host has already seen.
+
+Besides holds, the buckets list *pending actions*: approved decisions that have not been executed yet. Executors
+get them from `StatusListSync.due`. A bucket that has grown too large is stored as a `Split`, which names the smaller
+buckets (its *branches*) that have to be fetched in turn.
 """
 
 from __future__ import annotations
@@ -116,20 +120,25 @@ class StatusListSync:
         self.changed = asyncio.Event()
         """An event that is set whenever a source returns a new status list that verifies."""
         self._pin = pin or self.known.pins[0]
+        """The epoch that a source's proofs must include. The default is the genesis epoch, which all of them do."""
         self._directory = None if directory is None else StatusListCache(directory)
         self._files: dict[str, bytes] = {}
         self._items: dict[str, list[Item | Split]] = {}
-        """The relevant items of each bucket file: pending actions, and branches to fetch."""
+        """By the name of a bucket file, its pending actions, or its `Split` if it only points to smaller buckets."""
         self._unwritten: StatusListUnusableError | None = None
         """The error that kept the newest status list from being written to the cache directory, if any."""
         self._kept_since_ms = 0.0
-        """The host's time when `report` first had its present block."""
-        self._rolled_back = ""
-        """The `StatusListReport.history` of the lists that a rollback has made unusable, or an empty string."""
+        """The host's time when it first kept a status list for the block of `report`."""
+        self._rolled_back_history = ""
+        """The `StatusListReport.history` in which a rollback was noticed, or an empty string.
+
+        A history is a digest of the voters' keys and the last clock repair. Every list with this history is unusable,
+        and restoring the cluster begins a new history.
+        """
         self._pacer = RateLimiter(HEADS_PER_SECOND, HEADS_BURST, POLL_SECONDS)
 
     def due(self) -> Iterator[PendingAction]:
-        """Return the approved actions that await execution, according to the newest status list.
+        """Return the pending actions in the newest status list, which are due to be executed.
 
         The age of the status list is not checked.
         """
@@ -139,7 +148,7 @@ class StatusListSync:
         """Return the reason why the status list must not be used now, or None if it is usable."""
         if self.report is None:
             return StatusListUnusableError("missing", "no source has returned a valid status list")
-        if self.report.history == self._rolled_back:
+        if self.report.history == self._rolled_back_history:
             return rollback_error(self.report)
         try:
             require_fresh(self.report)
@@ -211,7 +220,7 @@ class StatusListSync:
                 self._keep(encode(head), report, {name: text, **progress.files}, items)
         cache = progress.source.cache or self._directory
         if self.report is not None and cache is not None and cache.is_rolled_back(self.report):
-            self._rolled_back = self.report.history
+            self._rolled_back_history = self.report.history
         progress.head = raw
         progress.report = report
         progress.files = {}
@@ -233,14 +242,14 @@ class StatusListSync:
         kept = self.report
         if kept is None or kept.header is None or kept.epoch.ids != (source.voter,):
             return
-        if report.height > kept.height + 1 and report.history == kept.history != self._rolled_back:
+        if report.height > kept.height + 1 and report.history == kept.history != self._rolled_back_history:
             with suppress(NotFoundError):  # The block is archived, or the node runs release 0.4.
                 raw = await source.get(file_name("commit", str(kept.height)))
                 if self.known.check_commit(read(raw, QuorumCertificate[Commit])) != kept.header:
                     self._record_rollback(kept, raw)
 
     def _record_rollback(self, kept: StatusListReport, evidence: bytes) -> None:
-        self._rolled_back = kept.history
+        self._rolled_back_history = kept.history
         if self._directory is not None:
             self._directory.record_rollback(kept, evidence)
 
@@ -250,7 +259,7 @@ class StatusListSync:
         After a rollback, the current list stays, because it may be the only copy of the lost holds.
         """
         kept = self.report
-        if report.history == self._rolled_back:
+        if report.history == self._rolled_back_history:
             return False
         if kept is not None and shows_rollback(kept, self._kept_since_ms, report, wall_ms(), voter=source.voter):
             self._record_rollback(kept, head)
@@ -358,7 +367,7 @@ class StatusListSync:
 def _relevant_items(bucket: bytes) -> list[Item | Split]:
     """Parse one bucket file of the status list, and return the items that need further processing.
 
-    These are the pending actions and the references to child buckets.
+    These are the pending actions or, if the bucket is split, the `Split` that names its branches.
     """
     content = read_bucket(bucket)
     if isinstance(content, Split):

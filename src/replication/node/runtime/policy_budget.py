@@ -51,18 +51,25 @@ class PolicyBudget:
 
     Args:
         share: The fraction of one core that an enforcement point may use.
-        max_cpu_seconds: The CPU time that all processes together can spend on one evaluation each.
+        max_cpu_seconds: The largest debt that an enforcement point can run up, in CPU time. The node passes the cost of
+            occupying every policy process until its evaluation times out.
     """
 
     def __init__(self, share: float, max_cpu_seconds: float) -> None:
+        # The limiter counts milliseconds of CPU time. Its last argument is the longest wait, which is the time to repay
+        # the largest debt: at a share of 0.25, a debt of 2 CPU seconds takes 8 seconds.
         self._limiter = RateLimiter(1000 * share, BURST_MS, max_cpu_seconds / share)
         self._cheapest: list[_Use] = []
-        """The two cheapest recent uses, cheapest first. Two are kept because no party is its own neighbor."""
+        """The two cheapest recent uses, cheapest first. The second is the cheapest neighbor of the first."""
 
     def charge(self, enforcer: str, cpu_seconds: float, seconds: float, now: float) -> None:
         """Record an evaluation that occupied a policy process for `seconds`, and charge for its excess CPU time."""
-        if enforcer == PROBES:  # A prober does not choose its input, and must not make a lone enforcement point wait.
+        # The test requests of `acp doctor` have a fixed input, so a caller cannot make them expensive. Nor are they
+        # a neighbor, which would make a lone enforcement point wait.
+        if enforcer == PROBES:
             return
+        # The charge depends on who was a neighbor when the evaluation began, even if that has expired during a long
+        # evaluation. The list for later calls keeps only those who are still neighbors now.
         neighbors = self._neighbors(enforcer, now - seconds)
         self._cheapest = sorted([*self._neighbors(enforcer, now), _Use(cpu_seconds, enforcer, now)])[:2]
         if not neighbors:

@@ -24,7 +24,11 @@ from replication.policy.file.format import PolicyFile
 
 
 def unmatched_paths(file: PolicyFile, calls: Sequence[ReplayedCall]) -> Iterator[str]:
-    """Yield a warning for each path that matches nothing. A tool without recordings gives no evidence either way."""
+    """Yield a warning for each path, such as `message.body`, that a label names and that matches nothing.
+
+    The paths in `content` and `known` name arguments, so they may match a recorded call or the tool's declaration. The
+    paths in `trusted` name fields of a result. A tool without recordings gives no evidence either way.
+    """
     arguments = group_by_key((call.tool, plain_view(call.arguments).arguments) for call in calls)
     results = defaultdict[str, list[object]](list)
     declarations = defaultdict[str, list[str]](list)
@@ -34,21 +38,23 @@ def unmatched_paths(file: PolicyFile, calls: Sequence[ReplayedCall]) -> Iterator
         elif entry.kind == EntryKind.RESULT and file.labels_of(entry.tool).trusted_fields:
             with suppress(ValueError):
                 results[entry.tool].append(parse_records(entry.text))
-    for name, table in file.tools.items():
-        declared = [text for tool in declarations if matches_name(name, tool) for text in declarations[tool]]
-        for label, paths, recorded, texts, noun in (
-            ("content", table.content, arguments, declared, "argument"),
-            ("known", tuple(table.known), arguments, declared, "argument"),
-            ("trusted", table.trusted, results, [], "result"),
-        ):
-            data = [recorded[tool] for tool in recorded if matches_name(name, tool)]
-            for path in paths if isinstance(paths, tuple) and (data or texts) else ():
+    for tool_pattern, table in file.tools.items():
+        declared = [text for tool in declarations if matches_name(tool_pattern, tool) for text in declarations[tool]]
+        for label, paths in (("content", table.content), ("known", tuple(table.known)), ("trusted", table.trusted)):
+            noun = "result" if label == "trusted" else "argument"
+            values_by_tool, schemas = (results, []) if noun == "result" else (arguments, declared)
+            recorded = [values_by_tool[tool] for tool in values_by_tool if matches_name(tool_pattern, tool)]
+            # A label that is unset, `true` or `false` names no paths.
+            if not isinstance(paths, tuple) or not (recorded or schemas):
+                continue
+            for path in paths:
                 keys = path.split(".")
-                if not (path == "*" or list(fields_at(data, keys)) or any(_declares(text, keys) for text in texts)):
-                    yield f"The path {json.dumps(path)} in `{label}` of {name} matches no recorded {noun}."
+                if not (path == "*" or list(fields_at(recorded, keys)) or any(_declares(s, keys) for s in schemas)):
+                    yield f"The path {json.dumps(path)} in `{label}` of {tool_pattern} matches no recorded {noun}."
 
 
 def _declares(declaration: str, keys: Sequence[str]) -> bool:
+    """Return whether the JSON Schema in a tool's declaration has a parameter at the path `keys`."""
     try:
         schema = parse_literal(declaration)["parameters"]
         found = [Parameter([schema], schema, Budget())]

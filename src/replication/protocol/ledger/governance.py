@@ -58,7 +58,12 @@ def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveAppr
 
 
 def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None) -> Poll:
-    """Return an empty vote counter for a proposal. See `Epoch.poll`."""
+    """Return an empty vote counter for a proposal.
+
+    `rules` are the voting rules under which the proposal was made, and default to those of `epoch`. A checkpoint
+    ignores both and needs only a commit quorum. It frees space in the audit log, so a voter with a large weight, or a
+    group that the rules require, could otherwise keep the log full by withholding its approval.
+    """
     if proposal.checkpoint is not None:
         return epoch.for_checkpoints.poll(proposal.action, proposal.target, proposal.proposer)
     return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
@@ -102,8 +107,10 @@ def change_error(state: State, proposal: Proposal) -> str | None:
             return devices.statement_error(change.device, state.genesis.cluster)
         if isinstance(change, RemoveApprover):
             return None if change.approver in state.approvers else f"approver {change.approver} is not enrolled"
-        # §19: a checkpoint lets the nodes archive old blocks, and gives their space back to the quotas. A state from
-        # before the previous checkpoint's approval still counts that space, which would be given back twice.
+        # §19: a checkpoint lets the nodes archive the blocks up to `change.height`, and credits their bytes to the
+        # quotas that limit each voter's use of the audit log. The credit is computed from the usage at that height.
+        # Suppose that the previous checkpoint was approved, and credited, in block 100. The usage at block 90 still
+        # includes the bytes of that credit, so a checkpoint at block 90 would credit them again.
         if isinstance(change, Checkpoint) and change.height < (lowest := max(1, state.checkpoint_approval)):
             return f"the checkpoint at block {change.height} is out of date. The next one must include block {lowest}"
         apply_change(state.epoch, change, state.genesis.nonce)

@@ -77,7 +77,11 @@ class Predecessor(CanonicalStruct, frozen=True):
             for device in approver.devices:
                 validate_public_key(device.key)
         keys = [*map(key_of, self.initial_holds), *map(key_of, self.approvers)]
-        if len(set(keys)) < len(keys) or max(Counter(name for name, _, _ in keys).values()) > MAX_BUCKET_ITEMS // 2:
+        has_duplicates = len(set(keys)) < len(keys)
+        # Items with the same name, such as the holds on one target, share a bucket of the status list that no split can
+        # divide. Allowing them only half of a bucket leaves room for the holds that the successor adds.
+        items_per_name = Counter(name for name, _type, _slot in keys)
+        if has_duplicates or max(items_per_name.values()) > MAX_BUCKET_ITEMS // 2:
             raise ValueError("a carried hold or approver is listed twice, or a target has too many holds")
         if self.initial_list.root != self.status_list:
             raise ValueError("the carried holds and approvers do not match the root of the status list")
@@ -86,8 +90,9 @@ class Predecessor(CanonicalStruct, frozen=True):
 def number_holds(carried: Sequence[CarriedHold]) -> tuple[Hold, ...]:
     """Return the holds that a successor starts with: a review of every call, and then the carried holds.
 
-    The review is proposal 1, so a release with `seen` = 1 ends nothing else. Each hold has the sequence number and the
-    height 0, because it is older than every verdict of the successor.
+    A release ends the holds on its target up to a proposal number that it names (`Proposal.seen`). The review is
+    proposal 1, so operators can release it and leave every carried hold in force. Each hold has the sequence number and
+    the height 0, because it is older than every verdict of the successor.
     """
     review = CarriedHold("restrict", EVERY_TARGET, GENESIS_PROPOSER, Restriction(review=("*",)))
     return tuple(

@@ -1,18 +1,25 @@
 """The verified history of a cluster's epochs: the genesis file, then one `EpochProof` per change.
 
-An *epoch* is a period in which the voters and the voting rules do not change. Its last block contains the change and is
-signed by a commit quorum of the old voters, so each epoch authenticates the next. A voter that rejoins after losing its
-disk also starts an epoch, but that needs no proof, because headers identify their voters by a digest that stays the
-same. Otherwise one voter could lengthen every decision certificate at will. A checkpoint, which archives old blocks,
-ends no epoch, so its proof is not part of this history.
+An *epoch* is a numbered period in the life of a cluster. A change of the voters or the voting rules ends it. Its last
+block contains the change and is signed by a commit quorum of the old voters, so each epoch authenticates the next.
+
+The number also rises when a voter rejoins after losing its disk, although the voters and rules stay the same. Such an
+epoch needs no proof, because a block header identifies its voters by a digest that omits the number. That matters
+because a decision certificate carries the epoch proofs: if each rejoin added one, a faulty voter could lengthen every
+later certificate by rejoining again and again. A checkpoint, which archives old blocks, ends no epoch, so its proof is
+not part of this history either.
 
 A quorum of retired keys can still sign blocks for its own epoch. A verifier therefore keeps the proofs that it has
 seen, and rejects any block beyond the known end of an epoch as well as any alternative last block.
 
-Retired keys could still forge blocks in the middle of their epoch. After a cluster has grown, the quorum of an early
-epoch can be as small as the number of voters that may now be faulty: the first voter signed alone. Such an epoch is
-*outgrown*, and its signatures prove nothing. Every reader therefore passes the last block of its proof to
-`EpochChain.require_proven`.
+That leaves the blocks in the middle of an epoch. Suppose that a cluster has grown from one voter to four, of which one
+may be faulty. If that is the first voter, it can forge a block of the first epoch, in which it signed alone. An epoch
+whose quorum could consist entirely of faulty voters is *outgrown*, and its signatures prove nothing.
+
+A block of an outgrown epoch therefore has to be *confirmed* in another way: a verified audit log leads from it to a
+proven block, or more current voters have served it than can be faulty. `EpochChain.confirmed` remembers such blocks.
+Code that verifies a certificate or an audit log passes the last block to `EpochChain.require_proven`, which rejects a
+block of an outgrown epoch unless it is confirmed, or is the known last block of that epoch.
 """
 
 from __future__ import annotations
@@ -115,8 +122,9 @@ class EpochChain:
         self.epochs = [genesis.epoch]
         self.ends: list[Header] = []
         self.proofs: list[EpochProof] = []
+        # `copy` passes on this very dictionary, so a block that one copy of the chain confirms is confirmed in all.
         self.confirmed: dict[str, int] = {}
-        self._reports: dict[str, set[str]] = {}
+        self._reports: dict[str, set[str]] = {}  # By voter, the hashes of the unproven blocks that it served last.
 
     @classmethod
     def read(cls, raw: bytes, genesis: Genesis) -> EpochChain:
@@ -325,14 +333,14 @@ class EpochChain:
 
         Every later epoch counts, because the removal of a faulty first voter must not give its key the power back.
         """
-        if number >= self.latest.number:  # A node asks this for every message.
+        if number >= self.latest.number:  # A shortcut, because a node asks this for every message.
             return False
         quorum = commit_quorum_size(self.at(number).n)
         return any(epoch.number > number and epoch.max_faulty >= quorum for epoch in self.epochs)
 
     def support(self, header: Header) -> int:
         """Return how many voters would have had to lie to forge a block whose commit certificate is valid."""
-        if header in self.ends:  # The chain itself names this block.
+        if header in self.ends:  # An epoch proof names this block, and all later epochs build on that proof.
             return self.latest.n
         signers = 0 if self.is_outgrown(header.epoch) else commit_quorum_size(self.at(header.epoch).n)
         return max(signers, self.confirmed.get(header.hash, 0))
