@@ -60,7 +60,7 @@ from replication.protocol.verify.export import Export, ExportChain
 from replication.ui.activity.decisions import VerifiedDecision
 
 ALL_PROPOSALS: Final = ""
-"""The proposal ID with which an `ArchivedProposal` collects the entries of every proposal."""
+"""Stands in for a proposal ID when `acp audit stream` needs every decision of an archive, and not just one."""
 
 
 class ArchivedProposal:
@@ -99,7 +99,10 @@ class ArchivedProposal:
     def search(self, archives: Sequence[Archive], *, with_receipts: bool) -> bool:
         """Read the archives that have the proposal's entries, and return whether it has ended in them.
 
-        A file that cannot be read causes a warning, and another voter's copy takes its place.
+        Reading an archive is slow, so the search starts where the proposal was opened, and goes forward only while
+        the archives keep mentioning it. Each range of blocks may come in several copies, one from each voter. A further
+        copy is read if the previous one is unreadable, or if the tally is still missing, because a faulty voter's copy
+        could omit the proposal.
 
         Args:
             archives: The available archives, oldest first. Several voters may have a copy of the same blocks.
@@ -108,17 +111,13 @@ class ArchivedProposal:
         """
         number = parse_proposal_id(self._id)
         start_height = _height_to_start_at(archives, number)
-        read_up_to = -1  # The last block of the archive that was read last.
         has_tally = False
-        may_continue = True  # Whether the blocks after `read_up_to` can have further entries of the proposal.
-        for archive in archives:
-            if archive.last < start_height:
-                continue  # The proposal did not exist yet.
-            if archive.first > read_up_to and not may_continue:
-                continue
-            # This is another voter's copy of blocks that were read. It matters only while the tally is missing, because
-            # the first copy may have been forged to omit the proposal.
-            if archive.last <= read_up_to and has_tally:
+        read_up_to = -1  # The last block of the archive that was read last.
+        is_past_proposal = False  # Whether that archive comes after all entries of the proposal.
+        for archive in (archive for archive in archives if archive.last >= start_height):
+            is_copy = archive.last <= read_up_to
+            is_later = archive.first > read_up_to
+            if (is_copy and has_tally) or (is_later and is_past_proposal):
                 continue
             try:
                 with naming(archive.path):
@@ -131,8 +130,7 @@ class ArchivedProposal:
             if has_tally and not with_receipts:
                 break
             read_up_to = archive.last
-            # If the proposal is older than this archive and does not appear in it, later archives will not have it.
-            may_continue = is_mentioned or _proposals_before(archive) < number
+            is_past_proposal = not is_mentioned and number <= _proposals_before(archive)
         return has_tally
 
     def info(self) -> ProposalInfo:

@@ -52,7 +52,10 @@ from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRul
 T = TypeVar("T")
 
 _CALL_ENDINGS: Final = (TallyCause.WITHDRAWN, TallyCause.BLOCKED, TallyCause.GRANT_ENDED, TallyCause.LIMIT)
-"""The ways in which a tool call ends without a decision. Even a list includes the tally then, to say which it was."""
+"""The ways in which the review of a tool call can end without a decision.
+
+A list of proposals normally omits their tallies, but it keeps these, so that it can show why the call ended.
+"""
 
 FIRST_CALL_POSITION: Final = 10**15
 """The position at which pending tool calls begin in a list of open proposals. Every proposal number is lower."""
@@ -122,7 +125,8 @@ def _describe(
     `expires` is true if the latter ends this proposal, or will end it unless the votes decide it first.
     """
     lifetime_ms = min(proposal.expiry_ms or MAX_LIFETIME_MS, MAX_LIFETIME_MS)
-    # A proposer could exclude slow voters with a window that is shorter than the rules', so such a window is an expiry.
+    # A proposer may choose a shorter window than the voting rules set, but could use that to exclude slow voters. The
+    # proposal therefore expires at the end of such a window, and its votes are not counted.
     if expires and proposal.window_ms:
         lifetime_ms = min(lifetime_ms, proposal.window_ms)
     # Two kinds of proposal name a tool: a call in review, and a grant, which declares one argument value trustworthy.
