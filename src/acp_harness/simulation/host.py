@@ -50,26 +50,10 @@ Pairs: TypeAlias = list[tuple[Block, QuorumCertificate]]
 """Committed blocks, each with its quorum certificate."""
 
 START_MS = 1_700_000_001_000
-
-COUNTED_PREFIX = "counted-"
-"""The name prefix of the agents that test automatic quarantines.
-
-The simulated policy casts no vote on their holds, so each voter's count of the agent's denied calls decides.
-"""
+"""The time at which every simulation starts, in milliseconds since the Unix epoch."""
 
 FAILURES = 2
 """The number of times that a voter function with the behavior "fails" fails on each proposal."""
-
-THRESHOLD = 3
-"""The number of denied calls that count as attacks after which a voter wants an agent quarantined."""
-PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
-"""An agent whose messages strangers write, and whose policy file therefore has no automatic quarantine."""
-COUNTING_POLICY = parse_policy(
-    {
-        "default.toml": f"quarantine.threshold = {THRESHOLD}",
-        "public.toml": f'agents = ["{PUBLIC_AGENT}"]',
-    }
-)
 
 
 class HostObserver(Protocol):
@@ -93,35 +77,58 @@ class CommitListener(Protocol):
 class Environment(Protocol):
     """The interface of a simulated cluster that its hosts, network, clients and checkers use.
 
-    `world.World` implements this protocol, builds those components and documents the members.
+    `world.World` implements this protocol and builds those components.
     """
 
     scenario: Scenario
     engine: Engine
+    """The simulated clock and its queue of events."""
     genesis: Genesis
     settings: ReplicaSettings
     names: list[str]
+    """The IDs of all nodes, including the spare ones that can become voters later."""
     keys: dict[str, FastKey]
     byzantine: frozenset[str]
+    """The IDs of the Byzantine voters."""
     by_voter: dict[str, list[Host]]
+    """The hosts that run with each voter's key: one, or two in the attack "twins"."""
     has_faults: bool
+    """Whether the simulation is still in its first phase, in which it injects faults."""
 
     @property
     def checkers(self) -> HostObserver: ...
     @property
-    def enforcer(self) -> CommitListener: ...
-    @property
-    def correct(self) -> list[Host]: ...
-    @property
-    def has_power_cuts(self) -> bool: ...
+    def enforcer(self) -> CommitListener:
+        """The simulated sidecar, which asks for permits."""
 
-    def crashes_now(self, host: Host) -> bool: ...
-    def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int: ...
-    def send(self, host: Host, to: str, message: Message) -> None: ...
-    def deliver(self, sender: str, host: Host, message: Message) -> None: ...
-    def fetch(self, host: Host, fetch: Fetch) -> None: ...
-    def lost(self, source: str, target: str) -> None: ...
-    def reconnect_all(self, host: Host) -> None: ...
+    @property
+    def correct(self) -> list[Host]:
+        """The hosts that follow the protocol."""
+
+    @property
+    def has_power_cuts(self) -> bool:
+        """Whether a crash can lose data that was written but not synced."""
+
+    def crashes_now(self, host: Host) -> bool:
+        """Decide whether a host crashes. The host asks just before and just after each disk write."""
+
+    def ask(self, host: Host, action: str, target: str, evidence: bytes) -> int:
+        """Submit a client's proposal at a host, and return the request number."""
+
+    def send(self, host: Host, to: str, message: Message) -> None:
+        """Pass a host's message to the network."""
+
+    def deliver(self, sender: str, host: Host, message: Message) -> None:
+        """Pass a message from the network to a host, if the host is running."""
+
+    def fetch(self, host: Host, fetch: Fetch) -> None:
+        """Ask a peer for blocks. The response or the timeout arrives through `Host.fetched`."""
+
+    def lost(self, source: str, target: str) -> None:
+        """Schedule a reconnection between two voters, because a lost message breaks their stream."""
+
+    def reconnect_all(self, host: Host) -> None:
+        """Schedule a host's connections to the hosts of all other voters."""
 
 
 class Host:
@@ -499,6 +506,27 @@ class Host:
         return [
             (decode(block, Block), decode(proof, QuorumCertificate)) for block, proof in pairs
         ], self.store.state.height
+
+
+# A host's policy for automatic quarantines. It is used only in scenarios with `offenders`, which are agents that keep
+# making denied calls until the voters quarantine them.
+
+COUNTED_PREFIX = "counted-"
+"""The name prefix of the agents that test automatic quarantines.
+
+The simulated policy casts no vote on their holds, so each voter's count of the agent's denied calls decides.
+"""
+
+THRESHOLD = 3
+"""The number of denied calls that count as attacks after which a voter wants an agent quarantined."""
+PUBLIC_AGENT = f"{COUNTED_PREFIX}public"
+"""An agent whose messages strangers write, and whose policy file therefore has no automatic quarantine."""
+COUNTING_POLICY = parse_policy(
+    {
+        "default.toml": f"quarantine.threshold = {THRESHOLD}",
+        "public.toml": f'agents = ["{PUBLIC_AGENT}"]',
+    }
+)
 
 
 def _new_disk() -> sqlite3.Connection:

@@ -31,8 +31,9 @@ class SourceRecord(msgspec.Struct, frozen=True):
 
     Attributes:
         source: The path of the source. It is relative to the cluster directory if the source is inside.
-        copied: What the last installation read from the source.
-        installed: What the copy contained afterward. A development cluster adds the policy files that ship with `acp`.
+        copied: The *source's* files as the last installation read them, which reveal later edits to the source.
+        installed: The *copy's* files just after that installation, which reveal later edits to the copy. They can
+            differ from `copied`, because a development cluster adds the policy files that ship with `acp`.
         rejected: The last version of the source that failed validation.
         rejection: The error of that validation.
     """
@@ -52,7 +53,8 @@ class SourceRecord(msgspec.Struct, frozen=True):
     def edits(self, source: SourceFiles) -> list[Path]:
         """Return the files of the source that were changed, added or removed since the last installation."""
         paths = {source.name_of(file): file for file in source.contents}
-        # `source.copy` has the current files of the source, under the names that a copy would give them.
+        # Compare the source now with the source at the last installation. `source.copy` is not the node's copy, but
+        # the source's current files, under the names that a copy would give them.
         names = {name for name, _ in digests(source.copy).items() ^ self.copied.items()}
         return [paths.get(name, source.directory / name) for name in sorted(names)]
 
@@ -76,9 +78,10 @@ def source_paths(node_dir: Path, policy_file: str | None) -> list[str]:
     source = record.source_of(node_dir, policy_file)
     if source is None:
         return []
-    pattern = source / "*.toml" if os.path.isdir(source) else source  # noqa: PTH112  # `Path.is_dir` can raise.
+    is_directory = os.path.isdir(source)  # noqa: PTH112  # `Path.is_dir` can raise.
+    pattern = source / "*.toml" if is_directory else source
     # A single policy file may have another name in the copy, so only its Python modules are taken from the record.
-    paths = [pattern, *(pattern.parent / name for name in record.copied if pattern != source or name.endswith(".py"))]
+    paths = [pattern, *(pattern.parent / name for name in record.copied if is_directory or name.endswith(".py"))]
     return sorted({*map(os.path.normpath, paths), *map(os.path.realpath, paths)})
 
 

@@ -29,8 +29,9 @@ from replication.protocol.schema.signatures import Signed
 class ByzantineNode(ByzantineBehavior):
     """A running node, presented to attacks through the interface of a simulated host.
 
-    This object also serves as the attacks' world and clock. It has only its own voter's key and the messages that this
-    node has received.
+    Attacks are written for the simulator, where they use three objects: their `Host`, its `Engine` (the clock) and its
+    `World` (the whole cluster). A real process has none of them, so this object plays all three. Unlike a simulated
+    world, it has only its own voter's key and the messages that this node has received.
     """
 
     def __init__(
@@ -43,30 +44,38 @@ class ByzantineNode(ByzantineBehavior):
     ) -> None:
         driver: Driver = control.driver
         core = driver.core
-        # Attacks reach their clock and their world through these attributes, as they do on a simulated host.
-        self.engine = self
-        self.world = self
+
+        # As the host. An attack calls `fire` to record that it took effect.
         self.core = core
         self.voter = core.voter
         self.endpoint = core.voter
         self.key = core._key
-        self.names = core.application.epoch.ids
-        self.settings = core._settings
         self.seed = seed
-        self.byzantine = frozenset({self.voter})
-        self.keys = {self.voter: self.key}
-        self.genesis = core.genesis
-        self.by_voter = defaultdict[str, list[Any]](list)
         self.rng = random.Random(f"byzantine/{seed}/{self.voter}")
         self.local_ms = driver.clock
         self.fire = report_effect
+
+        # As the engine, together with `now_us` and `after`.
+        self.engine = self
+
+        # As the world, together with `send` and `ask`. `simulation.host.Environment` describes that interface.
+        self.world = self
+        self.names = core.application.epoch.ids
+        self.settings = core._settings
+        self.genesis = core.genesis
+        self.byzantine = frozenset({self.voter})
+        self.keys = {self.voter: self.key}
+        # The other voters run in other processes, so an attack that looks up their hosts finds none.
+        self.by_voter = defaultdict[str, list[Any]](list)
         self.coalition = Coalition(self)  # type: ignore[arg-type]  # implements the members that a coalition uses
+
         self._driver = driver
         self._fault = fault
         self._control = control
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Future[None]] = set()
         self._next_us = 0
+        """The earliest time at which an incoming vote may trigger the attacks again."""
         self.attacks = [ATTACKS[name](self) for name in attacks]
         self.disable_self_checks(core)
         self.after(self.rng.randint(*ACT_US), self._act_periodically)
@@ -91,10 +100,10 @@ class ByzantineNode(ByzantineBehavior):
             request_id,
             action,
             target,
-            signed,
-            2_000,
-            0,
-            self.local_ms(),
+            evidence=signed,
+            window_ms=2_000,
+            expiry_ms=0,  # the longest that the ledger allows
+            created_ms=self.local_ms(),
             restriction=restriction,
             repaired=self._driver.core.application.epoch.repaired,
         )

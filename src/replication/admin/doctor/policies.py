@@ -71,10 +71,15 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
             kind="few-checks",
         )
     holders = Counter(limit for policy in policies.values() for limit in set(policy.limits))
-    # What a call adds to a limit must be stated by f + 1 verdicts, which is at least a third of the voters. A voter is
-    # `alone` if fewer voters than that have one of its limits, and its verdicts on calls under that limit do not count.
-    alone = [node for node, policy in policies.items() if any(3 * holders[item] < voters for item in policy.limits)]
-    if len(policies) - len(alone) < quorum <= len(policies):
+    # What a call adds to a limit must be stated by f + 1 verdicts. A voter is `alone` if at most f voters have one of
+    # its limits, and its verdicts on calls under that limit do not count.
+    alone = [
+        node
+        for node, policy in policies.items()
+        if any(holders[limit] <= max_byzantine_faults(voters) for limit in policy.limits)
+    ]
+    # Blame the limits only if a quorum has responded, but no quorum is left without the voters that are alone.
+    if len(policies) >= quorum and len(policies) - len(alone) < quorum:
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
         yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED, kind="few-limits")
     # Voter functions are meant to differ. A node of release 0.4 has no function, and reports only `digest`.

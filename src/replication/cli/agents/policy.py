@@ -115,10 +115,14 @@ def run_policy_test(
         acp policy test policy.toml --from-cluster --voter node-1
     """
     entered = entered_connection_options(ctx)
+    # Without --policy, --node-dir selects the policy, so take it out of the connection options that are rejected below.
+    typed_node_dir = entered.pop("node_dir", None) if policy is None else None
     # Test a node's policy only without --policy, and only if the user typed --node-dir or gave no PATH. A node
     # directory that comes from the environment must not replace the policy in PATH.
-    node_dir = options.node_dir if policy is None and (entered.pop("node_dir", None) or path is None) else None
+    node_dir = options.node_dir if typed_node_dir or (policy is None and path is None) else None
     if not (path or policy or node_dir):
+        # If this host runs an installed node, the call does not return: it restarts the command with that node's
+        # directory, or raises an error that says what is missing, such as sudo.
         switch_to_service(NODE_USER)
         raise CallerError("No policy was specified. Pass a policy file, --policy PATH or --node-dir DIR.")
     if not from_cluster:

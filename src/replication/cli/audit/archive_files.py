@@ -4,9 +4,10 @@ An *export* is the output of `acp audit export`. An *archive* is a compressed ex
 writes before it deletes them. A command either gets such files as arguments, which `expand` puts in order, or finds the
 archives of this host's nodes with `local_archives`.
 
-An epoch is *outgrown* if the cluster has since become so large that its tolerated faulty voters could have signed that
-epoch's blocks alone. Those signatures no longer prove anything, so `confirm_early_blocks` follows the hash chain back
-to such blocks from a later one.
+Signatures do not always prove an old block. Suppose that a cluster grows from one voter to four. It now tolerates one
+faulty voter, and if that is the first voter, its key alone can forge the blocks from before the growth. Such an *epoch*
+(a period with fixed voters) is called *outgrown*: a later epoch tolerates enough faulty voters to form its quorum.
+`confirm_early_blocks` therefore proves its blocks by following the hash chain back from a later block.
 """
 
 from __future__ import annotations
@@ -91,9 +92,11 @@ def archives_in(directories: Iterable[Path], genesis: Genesis) -> list[Archive]:
 
     places = set[Path]()
     for directory in directories:
+        # The directory may hold archives itself, be a node directory, or have node directories inside. Try all three.
         places.add(directory)
-        with suppress(OSError):
-            for node in map(NodeDirectory, (directory, *(file.parent for file in directory.glob("*/config.toml")))):
+        with suppress(OSError):  # The loop over `places` below warns of a directory that cannot be listed.
+            nodes_inside = [NodeDirectory(config.parent) for config in directory.glob("*/config.toml")]
+            for node in (NodeDirectory(directory), *nodes_inside):
                 with suppress(OSError, ReplicationError):  # It is no node directory, or belongs to another user.
                     if load_genesis(node.genesis).cluster == genesis.cluster:
                         places.add(node.archives(read_config(node.config)))

@@ -80,25 +80,29 @@ class ProposalIndex:
         This cache is separate because an attacker can invent enough digests to evict every other item.
         """
         self._requests: OrderedDict[str, list[str]] = OrderedDict()
+        """The digests of the finished proposals with each request ID that was recently looked up."""
 
     # Writing.
 
     def add_block(self, state: State) -> None:
         """Add the most recent block of `state` to the index tables."""
-        changed = dict(state.block.results)
+        changed = dict(state.block.results)  # The proposals that the block finished or changed, by digest.
         for digest, finished in changed.items():
             self._recent.pop(digest, None)  # A proposal that gets a receipt becomes the newest item again.
             remember(self._recent, digest, finished, self.cache_items)
             self._unfinished.pop(digest, None)
             self._requests.pop(finished.request_id, None)
-        # Most proposals are decided in the same block, so their row is written only once.
-        new = [
-            finished_row(changed.pop(item.proposal.digest)) if item.proposal.digest in changed else open_row(item)
-            for item in state.block.effects.opened
-        ]
+        # Most proposals are decided in the block that opens them. Their row is inserted in its finished form, so they
+        # are removed from `changed`, which leaves only the older rows to update.
+        new_rows = []
+        for item in state.block.effects.opened:
+            result = changed.pop(item.proposal.digest, None)
+            new_rows.append(open_row(item) if result is None else finished_row(result))
+        # The `ballots` table answers two questions, so its `voter` column has two kinds of key. A voter's ID finds that
+        # voter's ballots, and a proposal's `late_key` finds the ballots with votes that came after its decision.
         ballots = [(cast.ballot.signer, sequence) for sequence, cast in state.block.effects.ballots.items()]
         ballots += [(late_key(late.poll.id), late.entry) for late in state.block.effects.late]
-        self._database.execute_each(INSERT_PROPOSAL, new)
+        self._database.execute_each(INSERT_PROPOSAL, new_rows)
         self._database.execute_each(
             "UPDATE proposals SET tally = ?, status = ?, decision = ?, reports = ?, "
             # Keep an existing approval time when a receipt updates the row, because a clock repair may have lowered it.
@@ -177,7 +181,7 @@ class ProposalIndex:
         return structs.replace(finished, status=status, receipts=receipts)
 
     def _first_summary(self, row: ProposalRow) -> FinishedProposal | None:
-        """Return a proposal as it was after its tally or at the base, whichever is later."""
+        """Return a proposal as it was after its tally or at the last checkpoint (the base), whichever is later."""
         if row.tally is None or row.tally < self._chain.base.size:
             record = self._chain.record(row.number)
             return None if record is None else decode(bytes(record.summary), FinishedProposal)

@@ -67,10 +67,12 @@ class Write:
     def needs_sync(self) -> bool:
         """Whether the write must be flushed to disk with fsync before the node continues.
 
-        This is the case only if the write stores hard state (§3).
+        This is the case only if the write stores hard state, because a voter that forgets what it has signed could
+        contradict itself (PROTOCOL.md §3).
 
-        A committed block that is lost in a power failure is fetched or ordered again, because a quorum is locked on it.
-        The next write of hard state also syncs the block.
+        A committed block needs no sync of its own. Before it was committed, a quorum of voters synced hard state that
+        binds them to this block, so a node that loses it in a power failure gets the same block again. The next write
+        of hard state also syncs the block.
         """
         return any(value is not None for value in self.hard_state.values())
 
@@ -322,7 +324,7 @@ class Store:
         self.status_table.write(self.state.status_list, self.genesis.document.status_list)
 
     def base_state(self, history: FinishedProposals) -> tuple[State, Counts]:
-        """Return the state and the statistics after the block at the base."""
+        """Return the state and the statistics after the *base*, which is the last checkpoint's block, or block 0."""
         if not self.chain.base.height:
             state = State.initial(self.genesis, history)
             apply_entry(state, genesis_entry(self.genesis))

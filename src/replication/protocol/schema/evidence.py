@@ -22,7 +22,12 @@ from replication.protocol.schema.tool_calls.explanations import Excerpt
 class SaltedDigest(TaggedStruct, frozen=True, tag="salted"):
     """A hash that stands in for a proposal's evidence, so that the evidence can be erased later.
 
-    It consists of the SHA-256 and the byte length of the canonical JSON of the evidence's `Disclosure`.
+    `Disclosure.withheld` uses the same two fields to stand in for a disclosure's excerpts.
+
+    Attributes:
+        digest: The SHA-256 of the evidence's `Disclosure` as canonical JSON, with any excerpts replaced by their
+            digest, so that the hash can be checked without them. In `withheld`, the digest of the excerpts alone.
+        length: The length in bytes of the complete disclosure as canonical JSON, including the excerpts.
     """
 
     digest: Digest
@@ -54,8 +59,9 @@ class Disclosure(TaggedStruct, frozen=True, tag="disclosure"):
     Attributes:
         excerpts: For a pending tool call, the voters' explanations for approvers, which quote the call and its
             conversation. Each voter's verdict signs the digest of its excerpt.
-        withheld: The stand-in for `excerpts` in a decision certificate: their digest, and the length of the disclosure
-            that contains them.
+        withheld: The stand-in for `excerpts` in a decision certificate, which leaves them out. It is not the
+            proposal's salted digest, but has what `salted` needs to compute that: the digest of the excerpts, and the
+            length that the disclosure had with them.
     """
 
     evidence: Raw

@@ -5,6 +5,9 @@
     digests-ROOT.json         the digests of the 256 buckets; ROOT is `Header.state`
     bucket-SHA256.json        the items of one bucket, or the digests of its branches
 
+The commit certificate proves a block, and with it the list after that block. The *head attestation* is a quorum's
+signed statement that this block was still the newest at a given time, which keeps the list fresh in an idle cluster.
+
 The items of the list, such as holds, are spread over *buckets* by the hash of their names, and an overfull bucket is
 split into *branches*. The epoch proofs lead from the genesis file to the current voters.
 
@@ -33,7 +36,7 @@ IMMUTABLE_FILE: Final = re.compile(r"(epochs|digests|bucket)-([0-9a-f]{64})\.jso
 
 _MAX_BYTES: Final = {
     HEAD_FILE: 32 * 1024,  # two quorum certificates of the largest cluster
-    "commit": 16 * 1024,
+    "commit": 16 * 1024,  # commit-HEIGHT.json, one block's commit certificate, which a node serves on request
     "digests": 67 * BUCKETS + 1,
     "bucket": MAX_BUCKET_ITEMS * 8 * 1024,  # the largest item is an approver with the most devices
     "epochs": 16 * 1024 * 1024,  # thousands of epoch changes
@@ -68,10 +71,11 @@ class StatusListReport:
 
     @property
     def history(self) -> str:
-        """A digest of the voters' keys and of the last clock repair, which tells whether two lists are comparable.
+        """An ID for the chain of blocks that this list belongs to, which tells whether two lists are comparable.
 
-        Two lists with the same history must come from one chain of blocks, whose times increase. A restore begins a new
-        history.
+        Two lists with the same ID must come from one chain of blocks, whose times increase. The ID changes with the
+        voters' keys, and with each *clock repair*, which sets the cluster's time back. Restoring a cluster's only voter
+        from a backup includes a clock repair, so the blocks that this loses are not mistaken for a rollback.
         """
         return digest_of((self.epoch.repaired, sorted(voter.public_key.hex() for voter in self.epoch.voters)))
 

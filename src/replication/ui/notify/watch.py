@@ -34,13 +34,17 @@ REQUEST_SECONDS: Final = 10.0
 EXAMINATIONS: Final = {"outage": 3, "recent": 15, "": 5}
 """The number of examinations after which a warning appears or ends, by the first word of its kind.
 
-The key "" has the default. Five examinations span two minutes, which outlasts the restart of a node. A restart also
-leaves errors in the counts of the last five minutes, so those need seven minutes.
+- "outage": no tool call gets a permit, which is reported after one minute.
+- "": the default. Five examinations span two minutes, so the restart of a node causes no warning.
+- "recent": the kinds `recent-*`, which report a node's errors of the last five minutes. The errors from a two-minute
+  restart stay in that count for five more minutes, so these warnings wait for seven minutes.
 """
 
 BURST: Final = 6
+"""The number of notifications in a subject's full budget."""
+
 REFILL_MS: Final = DAY_MS // 4
-"""A subject has a budget of `BURST` notifications, and regains one in this time."""
+"""The time in which a subject regains one notification."""
 
 OUTAGE: Final = "outage"
 """The subject of all findings that mean that no tool call gets a permit."""
@@ -54,7 +58,8 @@ class SentWarnings(Struct, frozen=True):
     Attributes:
         warnings: The message of each warning that was open, by kind.
         sent_ms: The time of the notification.
-        refill_ms: The time that the subject's budget then needed to become full again.
+        refill_ms: The time from `sent_ms` until the subject's whole budget is full again. Each notification adds
+            `REFILL_MS`, so two in quick succession make it about twelve hours.
     """
 
     warnings: dict[str, str] = {}
@@ -173,6 +178,7 @@ def due_reports(
         }
         is_confirmed = any(item.severity is not Severity.NOTE for item in warnings.values())
         is_due = warnings.keys() != last.warnings.keys() or (is_confirmed and abs(now_ms - last.sent_ms) >= DAY_MS)
+        # The budget has room for a notification if at most `BURST - 1` are still to be regained.
         if is_due and (subject == OUTAGE or last.refill_left(now_ms) <= (BURST - 1) * REFILL_MS):
             event = event if warnings else EventType.RESOLVED
             due.append(Notification(event, subject=subject, warnings=warnings, reported=last.warnings))

@@ -83,10 +83,13 @@ def _by_definition(usages: Sequence[LimitUsage]) -> dict[Definition, dict[str, L
 def _totals(usages: Sequence[LimitUsage], max_faulty: int) -> LimitUse:
     """Combine the voters' reports of one total into figures that f faulty voters cannot distort.
 
-    The f fullest reports are skipped. With at least 2f + 1 reports, the next one then lies between two correct ones.
-    With fewer reports, fewer are skipped, so that a faulty voter cannot hide usage.
+    Faulty voters could overstate the usage, so up to f of the fullest reports are skipped, and the next one is shown.
+    They could also understate it, so at least f + 1 reports must remain, which include a correct one. With f = 1, that
+    gives the second fullest of three or four reports, but the fuller of two.
     """
     skipped = min(max_faulty, len(usages) - max_faulty - 1)
+    # The reports share the digest of a value, such as a customer's ID, but a faulty voter could send any text with it.
+    # Show the text only if more than f voters agree on it, and otherwise the start of the digest.
     [(value, count)] = Counter(usage.value for usage in usages).most_common(1)
     return LimitUse(
         value if count > max_faulty else f"#{usages[0].value_digest[:12]}",

@@ -1,4 +1,8 @@
-"""The page of one proposal, with the operator's vote and the download of the decision certificate."""
+"""The page of one proposal, with the operator's vote and the download of the decision certificate.
+
+An operator who allows a tool call can also *grant* its values, such as an email address, so that later calls with those
+values need no review for them. Each grant is a proposal of its own.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +89,9 @@ async def _vote(console: Console, request: Request) -> Response:
     is_grant = form.get("vote") == "grant"
     value, reason = read_vote(form | {"vote": "approve"} if is_grant else form)
     proposal = await console.find_proposal(request.path_params["name"])
-    await console.read_form(request)  # The node's response may have revealed a restore, which expires the form.
+    # Check the form's CSRF token again. The lookup may have revealed that the only voter was restored from a backup,
+    # which expires all forms, because the ID in this one could now belong to a different proposal.
+    await console.read_form(request)
     ballot = ballot_for(console, user, proposal)
     if ballot.voters:
         # The grants come first, because a decided call offers none, and the user could not try again.
