@@ -22,7 +22,8 @@ from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS
 from replication.api.client import AsyncClient
 from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, expand
-from replication.cli.audit.archived_proposal import ArchivedProposal, archived_decisions
+from replication.cli.audit.archive_reader import archived_decisions
+from replication.cli.audit.archived_proposal import ArchivedProposal
 from replication.cli.audit.audit_sources import load_from_exports
 from replication.cli.audit.audit_verify import _report
 from replication.cli.audit.verify import verify

@@ -23,7 +23,8 @@ from replication.api import convert
 from replication.api.messages.audit import EntryInfo, EntryPage
 from replication.api.messages.voting import ProposalInfo
 from replication.cli.audit.archive_files import archives_in, expand, read_lines
-from replication.cli.audit.archived_proposal import ArchivedProposal, archived_decisions
+from replication.cli.audit.archive_reader import archived_decisions
+from replication.cli.audit.archived_proposal import ArchivedProposal
 from replication.cli.audit.audit_sources import load_from_exports
 from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError

@@ -70,8 +70,8 @@ def _refusal_finding(
     # Each agent has a quota for its reviews, and each client has one for the other operations.
     is_own_quota = bool(agent if is_review else client)
 
-    # The severity says how soon an operator must act. A client can go to another voter if one refuses, until a quorum
-    # does and the remaining voters may all be faulty. Even then, a spent quota hurts only its owner.
+    # The severity says how soon an operator must act. If only a few voters refuse, a client can ask another. If a
+    # quorum refuses, the rest may all be faulty, which is critical unless just one party has spent its own quota.
     severity = Severity.CRITICAL if quorum_refuses and not is_own_quota else Severity.WARNING
     # The impact says whether agents' tool calls fail, which only refused reviews can cause. A refused quarantine is
     # therefore critical, although it leaves the cluster healthy for agents.

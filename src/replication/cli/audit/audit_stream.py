@@ -76,7 +76,7 @@ def stream(
     sink.save_cursor()  # A file that is not writable must fail before the first event.
 
     def read_archive(known: EpochChain, missing: range) -> tuple[range, list[VerifiedDecision]]:
-        from replication.cli.audit.archived_proposal import archived_decisions  # The import is slow.
+        from replication.cli.audit.archive_reader import archived_decisions
 
         archives = local_archives(genesis, options.directory, options.node_dir)
         with Client(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
