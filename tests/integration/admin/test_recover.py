@@ -55,10 +55,12 @@ def ledger(*quarantined: str, **changes: Any) -> LedgerBuilder:
     return builder
 
 
-def changed(days: int = 7) -> LedgerBuilder:
-    """Return a ledger whose second block ends epoch 0."""
+def changed(days: int = 7, later: str = "") -> LedgerBuilder:
+    """Return a ledger whose second block ends epoch 0. The agents in `later` are quarantined afterward."""
     builder = ledger("a")
     builder.change(UpdateRules(dataclasses.replace(RULES, evidence_retention_days=days)))
+    for agent in later.split():
+        builder.decide("quarantine", agent)
     return builder
 
 
@@ -120,6 +122,7 @@ BAD_SOURCES: dict[str, Callable[[], list[str]]] = {
     "fork": lambda: [backup(ledger("a")), status_list(ledger("b"))],
     "conflicting-proofs": lambda: [backup(changed()), with_epochs_of(changed(8), status_list(ledger("a")))],
     "retired-keys": lambda: [backup(changed()), status_list(ledger("a", "b", "c"))],
+    "retired-keys-in-older-source": lambda: [backup(changed(later="x y z")), status_list(ledger("a", "b", "c"))],
     "retired-keys-claim-later-epoch": lambda: [backup(changed()), status_list(ledger("a"), epoch=5, height=50)],
     "no-list-of-last-epoch": lambda: [with_epochs_of(changed(), status_list(ledger("a")))],
     "pin-not-reached": lambda: [backup(ledger("a")), "--epoch", latest_pin(changed())],

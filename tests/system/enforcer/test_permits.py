@@ -111,8 +111,9 @@ def test_call_is_denied_by_voters_or_by_gate_with_reason(cluster: Cluster, permi
     assert permits.permit("doomed", "pay", SMALL).arguments == SMALL
     cluster.decide("doomed")
     until(lambda: not permits.check("doomed").allowed)
-    with raises_denied(r"pay: prop-\d+ decided to quarantine"):
+    with raises_denied(r"pay: prop-\d+ decided to quarantine") as denied:
         permits.permit("doomed", "pay", SMALL)
+    assert not denied.value.reasons, "the gate denies the call before any voter is asked"
 
 
 def test_malformed_permit_request_does_not_fail_its_batch(

@@ -146,7 +146,7 @@ def test_volume_update_that_is_incomplete_is_not_loaded(cluster: Cluster) -> Non
 def test_volume_update_during_a_reload_discards_that_reload(tmp_path: Path) -> None:
     volume = tmp_path / "volume"
     files = {"node.conf": SETTINGS, "rules.toml": APPROVE_ALL}
-    slow = {"rules.toml": '[[check]]\nname = "slow"\nentry = "slow:decide"\n', "slow.py": WAITING_POLICY}
+    slow = {"rules.toml": '[[check]]\nname = "slow"\nentry = "slow:check"\n', "slow.py": WAITING_POLICY}
     with mounted_cluster(tmp_path, 1, files) as cluster:
         cluster.start()
         [before] = policies(cluster)
