@@ -7,6 +7,8 @@ import json
 import re
 import select
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
@@ -266,6 +268,16 @@ def test_monitoring_server_that_stops_leaves_no_accepted_probe_waiting(iteration
         _serving = asyncio.run(serve_briefly(listening))
         # The probe has an answer, was closed, or is still in the queue of the listening socket.
         assert select.select([probe, listening], [], [], WAIT_SECONDS)[0]
+
+
+def test_startup_probes_load_their_server_before_the_node_continues_to_start() -> None:
+    """Beside a starting node, the thread would still be importing uvicorn when the node takes its socket away."""
+    program = (
+        "import sys; from replication.node.metrics.probes import StartupProbes\n"
+        "assert 'uvicorn' not in sys.modules\n"
+        "with StartupProbes('127.0.0.1:0'): assert hasattr(sys.modules.get('replication._util.http'), 'serve_http')"
+    )
+    subprocess.run([sys.executable, "-c", program], check=True)
 
 
 def test_monitoring_server_survives_malformed_requests(listener: ServedHttp) -> None:
