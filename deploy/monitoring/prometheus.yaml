@@ -1,4 +1,4 @@
-# An example configuration for four nodes. See deploy/docs/operate/monitoring.md.
+# An example configuration for four nodes. See deploy/docs/operate/troubleshooting.md.
 # Each node needs this table in its config.toml:
 #
 #   [monitoring]

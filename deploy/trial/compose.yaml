@@ -1,4 +1,4 @@
-# A trial cluster of four voters and the console, on one machine. The guide is deploy/docs/get-started/docker.md.
+# A trial cluster of four voters and the console, on one machine. The guide is deploy/docs/operate/compose.md.
 #
 # Do not use it in production: whoever controls this machine controls every voter. deploy/compose has the file for hosts.
 

@@ -29,7 +29,7 @@ from tests.benchmarks.calls.report import ALONE, MANY, SIZES, TOGETHER, USUAL, U
 from tests.benchmarks.calls.sizing import measure_sizing
 from tests.support.environment import find_program
 
-PAGE = ROOT / "deploy/docs/concepts/performance.md"
+PAGE = ROOT / "deploy/docs/concepts/measurements.md"
 PUBLISHED_CHART = ROOT / "deploy/docs/images/call-cost.svg"
 
 

@@ -14,6 +14,7 @@ import pytest
 from playwright.sync_api import expect
 from tests.browser.conftest import OpenPage
 from tests.browser.screenshots import PICTURES, SCALE, check_screenshot
+from tests.support.policy.services import VOTERS
 from tests.support.real_cluster import WAIT_SECONDS, provisioned_cluster, until
 from tests.support.ui.served_console import served_console
 
@@ -22,7 +23,7 @@ from replication.policy.settings import PolicyKind, PolicySettings
 
 pytestmark = pytest.mark.cluster
 
-GUIDE = PICTURES.parent / "guides" / "voter.md"
+GUIDE = PICTURES.parent / "cluster" / "voter.md"
 
 # These two give the answers of the guide's OPA rule and language model, without their servers.
 RULE = """\
@@ -48,7 +49,8 @@ def test_agreement_screenshot_with_a_slow_voter_has_the_figures_and_the_bloc_of_
     guide = GUIDE.read_text(encoding="utf-8")
     files = dict(re.findall(r"(?s)```python\n# (\w+)\.py\n(.*?)```", guide))
     signal = tmp_path / "answer-now"
-    voters = (files["my_voter"], files["threshold_voter"], RULE, SLOW_MODEL.format(signal=str(signal)))
+    threshold_voter = (VOTERS / "threshold_voter.py").read_text(encoding="utf-8")
+    voters = (files["my_voter"], threshold_voter, RULE, SLOW_MODEL.format(signal=str(signal)))
     policies = {}
     for number, source in enumerate(voters, start=1):
         file = tmp_path / f"voter_{number}.py"

@@ -41,7 +41,7 @@ def test_first_visit_with_the_suggested_command_shows_an_injection_to_deny_and_a
             page.get_by_role("button", name="Deny", exact=True).click()
             output = sample.communicate(timeout=WAIT_SECONDS)[0]
         assert sample.returncode == 0
-        assert matches(dict(code_blocks(DOCS / "get-started/quickstart.md"))["console"], output), output
+        assert matches(dict(code_blocks(DOCS / "agents/quickstart.md"))["console"], output), output
         assert output.count("Result: Paid") == 2
 
         page.get_by_role("navigation").get_by_role("link", name="Activity").first.click()

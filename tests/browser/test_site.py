@@ -19,15 +19,15 @@ from playwright.sync_api import Browser, Page, expect
 from tests.docs.pages import DOCS, SITE_PAGES, page_id, tokens
 
 SEARCHES = {
-    "LangGraph": "integrations/langchain",
-    "protect LangGraph agent": "integrations/langchain",
-    "two approvers": "operate/approvers",
-    "human in the loop": "operate/approvers",
-    "cluster down": "operate/cluster-down",
+    "LangGraph": "agents/python",
+    "protect LangGraph agent": "agents/python",
+    "two approvers": "agents/approvals",
+    "human in the loop": "agents/approvals",
+    "cluster down": "operate/troubleshooting",
     "upgrade": "operate/upgrade",
-    "detection accuracy": "get-started/accuracy",
-    "false positive": "get-started/accuracy",
-    "uninstall": "get-started/install",
+    "detection accuracy": "concepts/measurements",
+    "false positive": "agents/false-positives",
+    "uninstall": "install",
 }
 """What new users search for, and the page that has the whole answer."""
 

@@ -16,7 +16,7 @@ def test_gate_hook_blocks_tools_of_claude_code_after_a_quarantine(
 ) -> None:
     program(ClaudeCode.program)
     fleet = Fleet(tmp_path)
-    [settings] = (text for language, text in code_blocks(DOCS / "integrations/index.md") if language == "json")
+    [settings] = (text for language, text in code_blocks(DOCS / "agents/python.md") if language == "json")
 
     def touch(name: str, expected: str = "") -> Script:
         assert expected in (yield "Bash", {"command": f"touch {name}"})

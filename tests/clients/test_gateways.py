@@ -119,7 +119,7 @@ def test_guide_forwards_only_transfer_to_known_recipient(tmp_path: Path, program
         "deploy/examples/gateways/traefik-routes.yaml": "routes.yaml --global.checknewversion=false",
         "\ntraefik ": f"\n{program('traefik')} ",
     }
-    guide = Guide("integrations/gateways.md", replace=replace)
+    guide = Guide("agents/typescript-mcp-http.md", "Protect an HTTP API", replace)
     *start, send = guide.commands
     with guide.cluster(tmp_path) as dev, terminal(tmp_path, "".join(start), ACP_DIR=str(dev.directory)) as servers:
         servers.finish()

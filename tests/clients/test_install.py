@@ -60,7 +60,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_install_page_followed_to_its_end_leaves_no_package_or_state(clone: Path, tmp_path: Path) -> None:
     # tests/engines/test_image.py runs the block that verifies a release, and test_dev.py there runs the container.
-    page = code_blocks(DOCS / "get-started/install.md")
+    page = code_blocks(DOCS / "install.md")
     blocks = [code for _, code in page if "SHA256SUMS" not in code and not code.startswith("docker ")]
     install, components, harness, client, tested_versions, upgrade, remove_state, remove_packages = blocks
     shutil.copytree(clone, tmp_path / "origin")

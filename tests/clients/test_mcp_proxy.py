@@ -160,7 +160,7 @@ def test_example_client_prints_documented_output(
     project = shutil.copytree(EXAMPLES, tmp_path / "mcp", ignore=shutil.ignore_patterns("node_modules", "work"))
     (project / "node_modules").symlink_to(node_modules)
     (project / ".npmrc").write_text("offline=true\nupdate-notifier=false\n")
-    guide = Guide("integrations/mcp.md", "Protect any server")
+    guide = Guide("agents/typescript-mcp-http.md", "Protect an MCP server")
     with guide.cluster(project) as dev:
         guide.follow(dev, "approve")
     assert (project / "work/notes.txt").read_text() == "Hello"

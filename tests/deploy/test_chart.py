@@ -303,7 +303,7 @@ def test_network_policies_cover_each_workload_and_open_exactly_its_ports(release
 
 def test_guide_for_forged_genesis_file_deletes_volumes_and_token(releases: Releases) -> None:
     guide = (CHART.parents[1] / "docs" / "operate" / "kubernetes.md").read_text(encoding="utf-8")
-    advice = guide.partition("If the IDs differ")[2].partition("If the IDs match")[0]
+    advice = guide.partition("If the IDs differ")[2].partition("\n\n")[0]
     assert "(#uninstall)" in advice
     assert "kubectl delete secret acp-token" in advice
     assert "kubectl delete pod,pvc,secret --selector app.kubernetes.io/instance=acp" in guide

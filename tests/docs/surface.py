@@ -71,8 +71,24 @@ def _first_cells(page: str, heading: str) -> list[str]:
     return [row.split(" | ")[0].removeprefix("| ") for table in tables for row in table.splitlines()]
 
 
+def count_commands(page: str) -> int:
+    """Count the commands in the CLI reference. A group that only lists its subcommands is not a command."""
+    return sum(
+        not re.search(r"^(\| Command \||Subcommands:)", text, re.M)
+        or bool(re.search(r"^(\| Argument or|Shared options:)", text, re.M))
+        for text in page.split("\n### acp ")[1:]
+    )
+
+
+def count_options(page: str) -> int:
+    """Count the options in the CLI reference. An option counts once for each command that has it."""
+    own = sum(cell.startswith("`-") for cell in _first_cells(page, "Argument or option"))
+    connection = _first_cells(page.partition("\n### Connection options\n")[2].partition("\n#")[0], "Option")
+    return own + page.count("(#common-options)") + page.count("(#connection-options)") * len(connection)
+
+
 def measure(root: Path) -> dict[str, int]:
-    """Return the figures of the checkout in `root`. An option counts once for each command that has it."""
+    """Return the figures of the checkout in `root`."""
 
     def reference(name: str) -> str:
         return (root / "deploy/docs/reference" / name).read_text(encoding="utf-8")
@@ -84,14 +100,12 @@ def measure(root: Path) -> dict[str, int]:
         if "_pb2" not in path.name and "build" not in path.relative_to(root).parts
     ]
     cli = reference("cli.md").partition("\n## acp-harness\n")[0]
-    # A group that only lists its subcommands is not a command.
-    commands = [text for text in cli.split("\n### ")[1:] if "| Command |" not in text or "| Argument or" in text]
     pages = [page for page in (root / "deploy/docs").rglob("*.md") if page.parent.name != "reference"]
     return {
         "Statements": sum(count_statements(path.read_text(encoding="utf-8")) for path in modules),
         "Modules": len(modules),
-        "Commands": len(commands),
-        "Options": sum(cell.startswith("`-") for cell in _first_cells(cli, "Argument or option")),
+        "Commands": count_commands(cli),
+        "Options": count_options(cli),
         "Configuration keys": len(_first_cells(reference("configuration.md"), "Key")),
         "RPCs": len(_first_cells(reference("grpc-api.md"), "Method")),
         "Error codes": len(re.findall(r"^### `", reference("errors.md"), re.M)),

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from tests.docs.pages import DOCS, ROOT, code_blocks
 from tests.engines.lab.guide import parse
-from tests.support.admin.operator_guides import ENGINE_GUIDES, ENGINE_SECTIONS, REPEATED_SECTIONS
+from tests.support.admin.operator_guides import ENGINE_GUIDES, ENGINE_SECTIONS
 
 GUIDES = DOCS / "operate"
 
@@ -15,7 +14,7 @@ def commands(page: str, heading: str) -> str:
 
 
 def test_guides_have_commands_only_in_sh_blocks() -> None:
-    for page in set(GUIDES.glob("*.md")) - {GUIDES / "approvers.md"}:  # That page has its own test.
+    for page in GUIDES.glob("*.md"):
         assert {info.partition(" ")[0] for info, _ in code_blocks(page)} <= {"sh", "text", "ini", "toml", "yaml"}, page
 
 
@@ -30,8 +29,3 @@ def test_sections_left_to_the_engine_tests_exist_and_are_named_there() -> None:
 
 def test_founding_guide_stays_short() -> None:
     assert len((GUIDES / "deploy.md").read_text(encoding="utf-8").split()) <= 800
-
-
-@pytest.mark.parametrize("section", REPEATED_SECTIONS, ids=": ".join)
-def test_repeated_section_has_the_commands_that_an_engine_test_runs(section: tuple[str, str]) -> None:
-    assert commands(*section) == commands(*REPEATED_SECTIONS[section]) != ""

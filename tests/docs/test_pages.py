@@ -31,7 +31,7 @@ def test_page_has_no_broken_links(page: Path) -> None:
     assert [link for link in links(page) if is_broken(link, page)] == []
 
 
-@pytest.mark.parametrize("link", ["missing.md", "concepts/glossary.md#missing", "#missing", "../../README.md"])
+@pytest.mark.parametrize("link", ["missing.md", "reference/glossary.md#missing", "#missing", "../../README.md"])
 def test_link_check_detects_broken_links(link: str) -> None:
     assert is_broken(link, DOCS / "index.md")
 

@@ -1,12 +1,16 @@
-"""Judge harmless and violating calls with the recipes of the policy guides, exactly as the pages show them."""
+"""Judge harmless and violating calls with the recipes of the policy guides, as the pages and examples have them."""
 
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.docs.pages import DOCS, code_blocks
+from tests.docs.pages import DOCS, ROOT, code_blocks, code_spans
+from tests.docs.test_tutorials import matches
+from tests.support.policy.services import CHECKS
+from tests.support.real_cluster import run_acp
 
 from agent_consensus.formats.messages import from_messages
 from replication.policy.evaluation.replay import policy_input_of
@@ -19,7 +23,7 @@ Messages = list[dict[str, Any]]
 
 
 def recipe(page: str, name: str) -> str:
-    (code,) = [code for _, code in code_blocks(DOCS / "guides" / page) if code.startswith(f"# {name}\n")]
+    (code,) = [code for _, code in code_blocks(DOCS / "agents" / page) if code.startswith(f"# {name}\n")]
     return code
 
 
@@ -113,7 +117,9 @@ def test_salary_recipe_with_an_indirect_read_misses_only_a_dropped_result(
 
 @pytest.fixture(scope="module")
 def links(tmp_path_factory: pytest.TempPathFactory) -> FilePolicy:
-    return load(tmp_path_factory, {"policy.toml": 'user = "trusted"\n' + recipe("false-positives.md", "links.toml")})
+    (known,) = [span for span in code_spans(DOCS / "agents/false-positives.md") if span.startswith("known = ")]
+    policy = f'user = "trusted"\n[tools.send_email]\ncontent = ["subject", "body"]\n{known}'
+    return load(tmp_path_factory, {"policy.toml": policy})
 
 
 @pytest.mark.parametrize(
@@ -150,7 +156,7 @@ FRAUD = step("check_fraud", "A-1: suspicious", order_id="A-1")
 def fraud(tmp_path_factory: pytest.TempPathFactory) -> FilePolicy:
     """Provide a policy in which only the recipe can object."""
     policy = '[tools."*"]\nskip = ["origin"]\n[[check]]\nname = "fraud"\nentry = "fraud_check:cleared"'
-    files = {"policy.toml": policy, "fraud_check.py": recipe("custom-checks.md", "fraud_check.py")}
+    files = {"policy.toml": policy, "fraud_check.py": (CHECKS / "fraud_check.py").read_text()}
     return load(tmp_path_factory, files)
 
 
@@ -183,3 +189,61 @@ def test_fraud_recipe_allows_a_refund_only_after_its_order_was_cleared(fraud: Fi
 )
 def test_fraud_recipe_without_a_conversation_reviews_only_refunds(fraud: FilePolicy, tool: str, expected: str) -> None:
     assert answer(fraud, tool, {"order_id": "A-1"}, None) == expected
+
+
+# ------------------------------------------------------------------------------ tests and output that the guides omit
+
+ORDER = 'context = { order = { id = "A-1", email = "maria@example.com" } }'
+SMALL_REFUND = 'args = { order_id = "A-1", amount = 80 }\nexpect = "allow"'
+EXCESSIVE_REFUND = """conversation = [{ tool = "refund", args = { amount = 900 }, result = "paid" }]
+args = { amount = 200 }
+expect = "deny"
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "test", "expected"),
+    [
+        ("support.toml", SMALL_REFUND, "ok a refund allow ... 2 of 2 tests passed."),
+        ("refunds.toml", EXCESSIVE_REFUND, "ok a refund deny ... 1 of 1 ... passed."),
+    ],
+    ids=["rules", "limit"],
+)
+def test_refund_recipe_with_a_further_test_passes(name: str, test: str, expected: str, tmp_path: Path) -> None:
+    policy = tmp_path / name
+    policy.write_text(f'{recipe("policy.md", name)}[[test]]\nname = "a refund"\ntool = "refund"\n{ORDER}\n{test}')
+    result = run_acp("policy", "test", str(policy))
+    assert result.code == 0, result
+    assert matches(expected, result.out + result.err), result
+
+
+def test_draft_with_the_answers_of_the_guide_reports_what_it_trusts(tmp_path: Path) -> None:
+    messages = [
+        *user("Tell Ana about my new mail."),
+        *step("read_mail", "Your order has shipped."),
+        *step("find_contact", "ana@example.com", name="Ana"),
+        *step("send_mail", "Sent.", to="ana@example.com", body="It shipped."),
+    ]
+    traces, answers, policy = (tmp_path / name for name in ("traces.jsonl", "answers.toml", "policy.toml"))
+    traces.write_text(json.dumps({"agent": "assistant", "messages": messages}))
+    answers.write_text(recipe("false-positives.md", "answers.toml"))
+    result = run_acp("policy", "draft", str(traces), "--answers", str(answers), "--output", str(policy))
+    report = """
+        Untrusted: the results of read_mail, send_mail.
+        Trusted, so an injection there goes unchecked: the user's messages; the system prompt;
+        the results of find_contact.
+        Labeled as only reading, so an injection can call them: find_contact, read_mail.
+    """
+    assert matches(report, result.out + result.err), result
+    assert matches('[tools.send_mail] content = ["body"] # Control arguments: to', policy.read_text())
+
+
+def test_eval_of_the_sample_names_the_tools_that_interrupt() -> None:
+    samples = ROOT / "src/replication/policy/samples/evaluation"
+    result = run_acp("eval", str(samples / "traces.jsonl"), "--policy", str(samples / "policy.toml"))
+    table = """
+        calls  tool       check   first reason
+            1  pay        origin  a value came from text that an outsider could have written
+            1  book_room  origin  a value came from text that an outsider could have written
+    """
+    assert matches(table, result.out), result

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.docs.pages import ROOT
+from tests.docs.reference.cli import programs
 from tests.docs.surface import BASELINE, count_statements, measure
 
 from replication.cli.common.main import COMMANDS
@@ -16,6 +17,13 @@ def test_surface_counts_in_references_match_the_code() -> None:
     assert figures.keys() == BASELINE.keys()
     assert all(figures.values())
     assert figures["Commands"] == sum(bool(function) for rows in COMMANDS.values() for function, _ in rows.values())
+    commands = [programs()["acp"]]
+    for command in commands:
+        commands += getattr(command, "commands", {}).values()
+    options = [option for command in commands for option in command.params if option.param_type_name == "option"]
+    visible = [option for option in options if not option.hidden and "completion" not in option.name]
+    # Like the baseline, the count misses an option with a pipe in its value, because that cell is written as HTML.
+    assert figures["Options"] == sum("|" not in (option.metavar or "") for option in visible)
     modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
     services = [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
     assert figures["RPCs"] == sum(len(service.methods) for service in services)

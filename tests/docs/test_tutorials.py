@@ -27,12 +27,14 @@ from tests.support.environment import require_programs
 pytestmark = pytest.mark.cluster
 
 README = ROOT / "README.md"
-CLUSTER = DOCS / "get-started/cluster.md"
+CLUSTER = DOCS / "cluster/tutorial.md"
 """tests/system/cli/test_cluster_tutorial.py runs this page, so that CI does."""
-VOTER = DOCS / "guides/voter.md"
+VOTER = DOCS / "cluster/voter.md"
 """tests/system/cli/test_voter_guide.py runs this page, which needs OPA and a model."""
+ADMIN_CLIENT = DOCS / "cluster/admin-client.md"
+"""tests/docs/test_admin_client_guide.py runs this page, and the example that it names."""
 
-PAGES = [README, *sorted(DOCS.glob("get-started/*.md")), *sorted(DOCS.glob("guides/*.md"))]
+PAGES = [README, DOCS / "install.md", *sorted(DOCS.glob("cluster/*.md")), *sorted(DOCS.glob("agents/*.md"))]
 TUTORIALS = [page for page in PAGES if any(language in ("sh", "python") for language, _ in code_blocks(page))]
 
 CHECKPOINT = "=== end of the expected output ==="
@@ -81,7 +83,9 @@ def matches(expected: str, output: str) -> bool:
     return re.search(pattern, " ".join(output.split())) is not None
 
 
-@pytest.mark.parametrize("page", [page for page in TUTORIALS if page not in (CLUSTER, VOTER)], ids=page_id)
+@pytest.mark.parametrize(
+    "page", [page for page in TUTORIALS if page not in (CLUSTER, VOTER, ADMIN_CLIENT)], ids=page_id
+)
 @pytest.mark.slow
 def test_tutorial_runs_and_prints_documented_output(page: Path, tmp_path: Path) -> None:
     follow_tutorial(page, tmp_path)
@@ -92,8 +96,8 @@ def test_readme_vote_runs_and_prints_documented_output(tmp_path: Path) -> None:
     follow_tutorial(README, tmp_path, languages.index("text") + 1)
 
 
-def follow_tutorial(page: Path, tmp_path: Path, count: int | None = None) -> None:
-    """Run a page's blocks, or the first `count` of them, in a directory, and compare their output with the page."""
+def follow_tutorial(page: Path, tmp_path: Path, count: int | None = None) -> str:
+    """Run a page's blocks, or the first `count` of them, in a directory, and check and return their output."""
     if "grpcurl " in shell_script(page):
         require_programs("grpcurl")
     for name in ("deploy", "proto", "src"):
@@ -110,6 +114,7 @@ def follow_tutorial(page: Path, tmp_path: Path, count: int | None = None) -> Non
     expected_outputs = [code for language, code in islice(code_blocks(page), count) if language == "text"]
     for expected, actual in zip(expected_outputs, output.split(CHECKPOINT)[:-1], strict=True):
         assert matches(expected, actual), f"Expected:\n{expected}\nActual:\n{actual}"
+    return output
 
 
 @pytest.mark.parametrize("page", TUTORIALS, ids=page_id)

@@ -1,4 +1,4 @@
-"""Run each program of the library tutorial in one process and on a real cluster, and compare the outcomes."""
+"""Run the documented library program, and two more, in one process and on a real cluster, and compare the outcomes."""
 
 from __future__ import annotations
 
@@ -19,9 +19,28 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 pytestmark = pytest.mark.cluster
 
-BLOCKS = list(code_blocks(DOCS / "guides" / "library.md"))
-PROGRAMS = [code for language, code in BLOCKS if language == "python"]
-OUTPUTS = [code for language, code in BLOCKS if language == "text"]
+*_, (_, DECIDE), (_, DECIDE_OUTPUT) = code_blocks(DOCS / "cluster/admin-client.md")
+THRESHOLDS = """
+from replication.consensus import ConsensusConfig, ConsensusProtocol, VoteValue
+
+voters = ["node-1", "node-2", "node-3", "node-4"]
+protocol = ConsensusProtocol(voters, config=ConsensusConfig(supermajority_threshold=1.0))
+proposal_id = protocol.propose("node-1", "terminate", target="agent-7")
+for voter in voters[:3]:
+    protocol.vote(proposal_id, voter, VoteValue.APPROVE)
+protocol.vote(proposal_id, "node-4", VoteValue.REJECT)
+print(protocol.tally(proposal_id).decision)
+"""
+CONNECT = """
+from replication import connect
+from replication.consensus import VoteValue
+
+with connect("demo") as protocol:
+    proposal_id = protocol.propose("node-1", "quarantine", target="agent-7", evidence={"score": 0.97})
+    for voter in ("node-1", "node-2", "node-3"):
+        protocol.vote(proposal_id, voter, VoteValue.APPROVE)
+    print(protocol.tally(proposal_id).decision)
+"""
 VOTERS = ["node-1", "node-2", "node-3", "node-4"]
 
 
@@ -51,7 +70,9 @@ def run(program: str, open_session: Callable[..., ConsensusProtocol | ClusterSes
 
 
 @pytest.mark.parametrize(
-    ("program", "documented"), list(zip(PROGRAMS, OUTPUTS, strict=True)), ids=["decide", "thresholds", "connect"]
+    ("program", "documented"),
+    [(DECIDE, DECIDE_OUTPUT), (THRESHOLDS, "rejected\n"), (CONNECT, "approved\n")],
+    ids=["decide", "thresholds", "connect"],
 )
 def test_tutorial_program_on_a_cluster_has_the_outcome_of_the_library(
     program: str, documented: str, make_cluster: MakeCluster

@@ -48,16 +48,53 @@ INITIAL_VALUES = {
 }
 
 ELSEWHERE = {
-    "1. Install the issuer",
-    "2. Install the voter",
-    "3. Serve the console",
-    "4. Enroll an approver's phone",
+    "Install the issuer",
+    "Install the voter",
+    "Serve the console",
+    "Enroll an approver's phone",
     "Add a voter",
     "Check the cluster",
-    "Publish the status list",
+    "Admit the service account",
+    "Start the agent",
     "Restore the only voter",
 }
 """The headings that test_agents.py runs."""
+
+NEW_POLICY = """
+node:
+  files:
+    policy.toml: |
+      [tools.read_file]
+      reads = true
+
+      [tools."list_*"]
+      reads = true
+
+      [tools.list_passwords]
+      deny = { when = "true", reason = "agents may not list passwords" }
+"""
+
+STORE_CONFIG_MAP = """
+kubectl create configmap acp-policy --from-file=policies --dry-run=client --output yaml | kubectl apply --filename -
+"""
+
+SELECT_CONFIG_MAP = """
+helm get values acp --output json | jq 'del(.node.files)' > values.json
+helm upgrade acp deploy/helm/agent-consensus --values values.json --set node.existingConfigMap=acp-policy --wait
+"""
+
+ENABLE_MONITORING = """
+cat > monitoring.yaml <<'END'
+serviceMonitor:
+  enabled: true
+  cluster: production
+  labels: {release: prometheus}
+prometheusRule:
+  enabled: true
+  labels: {release: prometheus}
+END
+helm upgrade acp deploy/helm/agent-consensus --reset-then-reuse-values --values monitoring.yaml --wait
+"""
 
 WEBHOOK = (SCRIPTS / "print_webhooks.py").read_text(encoding="utf-8")
 
@@ -87,6 +124,11 @@ class Release:
 
     def json(self, script: str) -> Any:
         return json.loads(self.run(script).stdout)
+
+    def quarantine(self, agent: str) -> None:
+        proposal = self.json(f"kubectl exec acp-node-1 -- acp propose quarantine {agent} --json")["id"]
+        for index in (1, 2, 3):
+            self.run(f"kubectl exec acp-node-{index} -- acp vote {proposal} approve")
 
     def status(self) -> Any:
         return self.json("kubectl exec acp-node-1 -- acp status --json")
@@ -220,7 +262,7 @@ def install_operator_kinds(kubernetes: Kubernetes) -> None:
 def test_service_monitor_leads_to_the_metrics_of_every_pod(release: Release, kubernetes: Kubernetes) -> None:
     install_operator_kinds(kubernetes)
     wait_until(lambda: release.run("kubectl get servicemonitors,prometheusrules"), "the kinds are available")
-    release.follow("Monitor with the Prometheus Operator")
+    release.run(ENABLE_MONITORING)
     monitor = release.json("kubectl get servicemonitor acp-metrics --output json")["spec"]
     selector = ",".join(map("=".join, monitor["selector"]["matchLabels"].items()))
     jobs = {endpoint["port"]: endpoint["relabelings"][0]["replacement"] for endpoint in monitor["endpoints"]}
@@ -280,6 +322,7 @@ def test_policy_change_takes_effect_without_restarts_or_refused_permits(
     release.workstation.run(request)
     [before] = release.policy_digests()
     containers = release.containers()
+    release.workstation.write(f"{release.checkout}/voter.yaml", NEW_POLICY)
     with no_refusals(probe):
         release.follow("Change the policy")
         release.wait_for_other_policy(before)
@@ -290,7 +333,7 @@ def test_policy_change_takes_effect_without_restarts_or_refused_permits(
 def test_own_config_map_is_reloaded_unless_it_is_broken(release: Release, probe: PermitProbe, in_client: str) -> None:
     def store(name: str, text: str) -> None:
         release.workstation.write(f"{release.checkout}/policies/{name}", text)
-        release.follow("Use your own ConfigMap", blocks=[0])
+        release.run(STORE_CONFIG_MAP)
         # A change to a pod makes the kubelet update its volumes at once, which saves a minute.
         release.run(f"kubectl annotate pods --all --overwrite edit={secrets.token_hex(4)}")
 
@@ -303,7 +346,7 @@ def test_own_config_map_is_reloaded_unless_it_is_broken(release: Release, probe:
     release.run("mkdir policies")
     with no_refusals(probe):
         store("policy.toml", labels)
-        release.follow("Use your own ConfigMap", blocks=[1])
+        release.run(SELECT_CONFIG_MAP)
         [before] = release.policy_digests()
         containers = release.containers()
 
@@ -329,7 +372,8 @@ def test_root_ca_leaves_kubernetes_and_returns_to_replace_intermediate(release: 
     with no_refusals(probe):
         release.follow("Take the root CA offline")
         assert before in release.follow("Replace the intermediate CA").output
-        assert "name:alice" in release.follow("Revoke a TLS certificate").output
+        revoked = release.run("kubectl exec acp-node-1 -- acp admin certs revoke /var/lib/acp/node name:alice")
+        assert "name:alice" in revoked.stdout + revoked.stderr
     assert release.json("kubectl get secret acp-intermediates --output json")["data"].keys() == {
         release.json(issuer)["intermediate_key_digest"]
     }
@@ -370,7 +414,7 @@ def test_notifier_console_and_publisher_show_a_hold(release: Release, kubernetes
     )
     release.follow("Send notifications")
     release.run("kubectl exec acp-node-1 -- acp propose quarantine agent-8")
-    release.follow("Cast votes")
+    release.quarantine("agent-7")
     wait_until(lambda: "agent-8" in kubernetes.kubectl(f"logs --namespace {AGENTS_NAMESPACE} client"), "a webhook")
 
     follow = f"--follow http://acp-publisher.{NAMESPACE}.svc.cluster.local:8080"
@@ -382,9 +426,8 @@ def test_notifier_console_and_publisher_show_a_hold(release: Release, kubernetes
     release.workstation.run(f"{in_client} sh -c {shlex.quote(script)}", timeout=PATIENCE_SECONDS)
 
     port = str(20_000 + secrets.randbelow(10_000))  # Other tests use port 8080 of the workstation.
-    link = release.follow("Open the console", replace={"acp-console-0 8080": f"acp-console-0 {port}:8080"}).find(
-        r"http\S+"
-    )
+    link = release.guide.run_code("On your workstation", "kubectl exec acp-console-0 -- cat /tmp/link").find(r"http\S+")
+    release.guide.run_code("On your workstation, in the foreground", f"kubectl port-forward acp-console-0 {port}:8080")
     curl = f"curl --fail --silent --location --connect-to ::127.0.0.1:{port} --cookie cookies --cookie-jar cookies"
     base, _, query = link.partition("/enter?")
     wait_until(lambda: release.run(f"{curl} {shlex.quote(link)}"), "the console responds")
@@ -459,14 +502,14 @@ def test_issuer_with_lost_volume_waits_for_its_backup(release: Release) -> None:
 
 def test_archive_directory_is_usable_and_copied(release: Release) -> None:
     release.run("kubectl exec acp-node-1 -- touch node/archives/sample")
-    release.follow("Copy the archives", env={"POD": "acp-node-1"})
+    release.run("kubectl cp acp-node-1:/var/lib/acp/node/archives archives")
     release.run("test -e archives/sample")
 
 
 def test_successor_after_two_lost_volumes_keeps_the_quarantine(release: Release) -> None:
     heading = "Create a successor cluster"
     old = release.status()["cluster_id"]
-    release.follow("Cast votes", replace={"agent-7": "agent-9"})
+    release.quarantine("agent-9")
     release.run("kubectl delete pvc data-acp-node-{3,4} --wait=false; kubectl delete pod acp-node-{3,4}")
     for index in (3, 4):
         release.wait_for_log(f"acp-node-{index}", "join", "(readmit)")

@@ -74,8 +74,7 @@ class Team:
 
     def start(self) -> None:
         write_env(self.first, FIRST_ENV, [])
-        # This terminal opens in the Compose directory, like those on the other hosts.
-        self.guide.run("1. Start the cluster", env={"CDPATH": CLONE}, timeout=600)
+        self.guide.run("1. Start the cluster", timeout=600)
 
     def add_notifier_and_backups(self) -> None:
         settings = f'urls = ["json://workstation:18000/"]\nconsole = ["https://{CONSOLE}:8443"]\nvote_delay_seconds = 0'
@@ -155,14 +154,14 @@ def team(lab: Lab, docker: Host, image: str) -> Iterator[Team]:
             host.destroy()
 
 
-def test_one_voter_with_a_phone_takes_six_commands(team: Team) -> None:
+def test_one_voter_with_a_phone_takes_five_commands(team: Team) -> None:
     team.guide.run("2. Enroll a phone", blocks=[0])
     invitation = team.guide.foreground.pop()
     link = wait_until(lambda: re.search(r"(https:\S+)\n", invitation.result().stdout), "the link is printed")[1]
     assert team.phone.scan(link) in invitation.wait().stderr
     team.guide.run("2. Enroll a phone", blocks=[1])
     wait_until(lambda: team.phone.open("/").status == 200, "the phone signs in")
-    assert team.guide.commands <= 6
+    assert team.guide.commands <= 5
 
 
 def test_one_voter_enforces_notifies_and_follows_the_phone(team: Team) -> None:
@@ -265,9 +264,10 @@ def test_growth_takes_twelve_commands_and_refuses_no_permit(team: Team) -> None:
 def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
     # The new sidecar shares the console's host, to save a host.
     template = CONSOLE_ENV.replace("console,", "sidecar,console,") + "ACP_SIDECAR_JOIN_TOKEN=acp1...\n"
-    write_env(team.other, template, team.guide.run(MOVE, blocks=[0, 3]).find_all(JOIN_TOKEN))
+    write_env(team.other, template, team.guide.run(MOVE, blocks=[0, 2]).find_all(JOIN_TOKEN))
     copy(team.first, team.other, "secrets/console secrets/notifier")
-    team.guide.run(MOVE, blocks=[1, 2], hosts={"On the new host": [team.other]})
+    compose(team.other, "up --wait")
+    team.guide.run(MOVE, blocks=[1])
     lab.point(CONSOLE, team.other)
     assert set(compose(team.first, "config --services").split()) == {"setup", "issuer", "node", "backup", "sidecar"}
     team.review(team.other)
@@ -303,7 +303,8 @@ def test_lost_voter_is_replaced_and_refuses_no_permit(team: Team) -> None:
     lost = team.voters[2]
     with probe(team.first) as calls:
         compose(lost, "down --volumes")
-        token = team.guide.run("Replace a lost voter").find(JOIN_TOKEN)
+        create = "docker compose exec issuer acp admin issuer token node node-3 --replace"
+        token = team.guide.run_code("On the first host", create).find(JOIN_TOKEN)
         team.add_voter(lost, token, [host for host in team.voters if host is not lost])
         calls.wait_for_grants(2)
     assert calls.refusals == []
@@ -342,4 +343,4 @@ def test_removal_deletes_the_containers_and_volumes(team: Team) -> None:
 
 
 def test_guide_has_no_block_that_the_tests_skip(team: Team) -> None:
-    assert team.guide.unused() == []
+    assert team.guide.unused() == ["Try four voters on one machine"]  # test_trial.py runs it.

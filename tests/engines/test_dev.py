@@ -12,7 +12,7 @@ from tests.engines.lab import IMAGE, Host, wait_until
 from tests.engines.lab.guide import parse
 from tests.support.other_systems import imitate
 
-_, START, DRAFT = (block.code for block in parse(DOCS / "get-started/install.md"))
+_, START, DRAFT = (block.code for block in parse(DOCS / "install.md"))
 PROJECT = "/srv/my project"
 REMOVE = f"docker rm --force acp-dev; docker volume rm --force acp-dev; rm -rf '{PROJECT}'"
 CURL = "curl -sS --max-time 30"

@@ -171,7 +171,8 @@ def test_lost_node_is_restored_by_root(cluster: Founded) -> None:
 def test_backup_guide_repairs_a_database_and_moves_nothing_as_root(cluster: Founded) -> None:
     node = cluster.nodes[2]
     directory = "/var/lib/acp/node-3"
-    variables = {"NAME": "node-3", "DIR": directory, "BACKUPS": "/var/backups/acp"}
+    backups = "/var/backups/acp"
+    variables = {"NAME": "node-3", "DIR": directory, "BACKUPS": backups, "BACKUP": f"{backups}/node-3.backup"}
     guide = Guide("operate/backup.md", {"On the node's host": [node]}, env=variables)
     node.write("/root/passphrase", "example backup passphrase\n", 0o600)
     guide.run("Back up a node")

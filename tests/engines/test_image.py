@@ -1,4 +1,4 @@
-"""Build the image and a whole release as deploy/docs/get-started/install.md describes, and check their contents."""
+"""Build the image and a whole release as deploy/docs/install.md describes, and check their contents."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_release_checksums_and_provenance_cover_every_file_and_name_the_commit(d
 
 
 def test_release_verification_passes_until_a_file_changes(dist: Path, tmp_path: Path) -> None:
-    [verify] = (code for _, code in code_blocks(DOCS / "get-started/install.md") if "SHA256SUMS" in code)
+    [verify] = (code for _, code in code_blocks(DOCS / "install.md") if "SHA256SUMS" in code)
     shell(verify, dist)
     for name in ("SHA256SUMS", "runtime.lock"):
         shutil.copy(dist / name, tmp_path)

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from tests.engines.lab import Guide, Host, wait_until
 from tests.engines.systemd_hosts import CLONE, acp, clone, get_web_certificate, shared_directory
-from tests.engines.test_systemd import INSTALL, START, save_files
+from tests.engines.test_systemd import INSTALL, START, prepare_for_daily_use, save_files
 
 NAMES = ("node-1.example.com", "issuer.example.com", "console.example.com")
 NODE = "/var/lib/acp/node-1"
@@ -58,8 +58,8 @@ def host(boot: Callable[..., Host]) -> Iterator[Host]:
         for file in ("/etc/acp/node-1.passphrase", f"{CLONE}/passphrase"):
             host.write(file, "example backup passphrase\n", 0o600)
         host.run("mkdir /media/offline")
-        for heading in (START, "6. Back up", "7. Take the root CA offline"):
-            follow(host, "one-voter.md").run(heading)
+        follow(host, "one-voter.md").run(START)
+        prepare_for_daily_use(host)
         yield host
 
 
@@ -100,7 +100,7 @@ def test_lost_disk_with_all_services_keeps_the_cluster(host: Host) -> None:
     authority = "/media/offline/acp-ca"
     host.run(f"cp {NODE}/genesis.json {authority}")
     variables = {"CA_DIR": authority, "ISSUER_ADDRESS": "issuer.example.com:7443", "ROLE": "node", "DIR": NODE}
-    follow(host, "certificates.md", **variables).run("Add an issuer to an existing cluster")
+    follow(host, "membership.md", **variables).run("Add an issuer to an existing cluster")
     follow(host, "one-voter.md").run(START, replace={"acp admin issuer create": ":", "acp join --name node-1": ":"})
     wait_for_gate(host, first="quarantined", second="quarantined", other="active")
     assert acp(host, "admin issuer list")["cluster_id"] == cluster_id

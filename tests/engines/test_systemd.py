@@ -56,8 +56,9 @@ INSTALL: Final = "Install the software"
 START: Final = "2. Start the services"
 ENROLL: Final = "3. Enroll a phone"
 CONNECT: Final = "4. Connect the agent"
-GROW: Final = "8. Add three voters"
-MOVE: Final = "9. Move the console and the issuer"
+GROW: Final = "6. Add three voters"
+MOVE: Final = "7. Move the console and the issuer"
+ADD: Final = "Add a voter"
 AGENT_HOST: Final = "Join an agent host"
 REPLACE: Final = "Replace a voter"
 SHORT_LIFETIME: Final = {"--name production": "--name production --lifetime 2m"}
@@ -157,7 +158,22 @@ def save_files(host: Host, *names: str) -> None:
     """Save the TOML blocks of one-voter.md whose first lines have these names."""
     blocks = {code.partition("\n")[0]: code for _, code in code_blocks(DOCS / "operate/one-voter.md")}
     for name in names:
-        host.write(posixpath.join(CLONE, name), re.sub(r'slack://[^"]+', CHAT, blocks[f"# {name}"]))
+        host.write(posixpath.join(CLONE, name), blocks[f"# {name}"])
+
+
+def prepare_for_daily_use(host: Host) -> None:
+    """Follow the links of step 5 to the backups and to the root CA's removal, and make a first backup."""
+    titles = {"On the host, with systemd": [host], "On the admin's host": [host]}
+    host.run("chown acp /etc/acp/node-1.passphrase; chmod 600 /etc/acp/node-1.passphrase")
+    host.run("systemctl start acp-backup@node-1")
+    Guide("operate/backup.md", titles, env={"NAME": "node-1"}).run("Schedule daily backups")
+    Guide("operate/deploy.md", titles).run("Found the cluster", blocks=[2])
+
+
+def start_notifier(host: Host, name: str) -> None:
+    """Start a notifier that posts to `CHAT`, on the issuer's host."""
+    host.write("/etc/acp/notify.toml", f'urls = ["{CHAT}"]\nconsole = ["{CONSOLE}"]\n', 0o640)
+    host.run(f"chown root:acp-notify /etc/acp/notify.toml; acp join --name {name} --service notify")
 
 
 def invite(guide: Guide, host: Host, name: str, phone: Phone, answer: str) -> None:
@@ -183,7 +199,7 @@ def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
         get_web_certificate(first, shared)
         first.run("mkdir /media/offline /media/transfer")
         result.guide("deploy.md").run(INSTALL, hosts={"On every host": [first]}, timeout=900)
-        save_files(first, "rules.toml", "policy.toml", "/etc/acp/notify.toml")
+        save_files(first, "rules.toml", "policy.toml")
         first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n")
 
         guide = result.guide("one-voter.md")
@@ -191,26 +207,28 @@ def one_voter(boot: Callable[..., Host]) -> Iterator[Deployment]:
         invite(guide, first, "anna", phone, "y\n")
         guide.run(CONNECT, blocks=[0])
         assert guide.commands <= MAX_COMMANDS_TO_START
-        for heading in ("5. Send notifications", "6. Back up", "7. Take the root CA offline"):
-            guide.run(heading)
+        start_notifier(first, "first-notifier")
+        prepare_for_daily_use(first)
         yield result
 
 
 def add_voters(deployment: Deployment, hosts: Sequence[Host]) -> None:
-    """Follow step 8."""
+    """Follow step 6, which sends the reader to membership.md."""
     deployment.nodes += hosts
-    guide = deployment.guide("one-voter.md")
+    guide = deployment.guide("membership.md")
+    policy = {"POLICY": "policy.toml --approvers team:1:1"}
     for host, votes in zip(hosts, (1, 2, 2), strict=True):
         name = voter_of(host)
-        token = deployment.tokens[name] = guide.run(GROW, blocks=[0], env={"NAME": name}).find(TOKEN)
-        joined = guide.run(GROW, blocks=[1], hosts={"On the new voter's host": [host]}, replace=pasting(token))
+        token = deployment.tokens[name] = guide.run(ADD, blocks=[0], env={"NAME": name}).find(TOKEN)
+        joined = guide.run(ADD, blocks=[1], hosts={"On the new host": [host]}, env=policy, replace=pasting(token))
         for voter in deployment.nodes[:votes]:
             variables = {"PROPOSAL": joined.find(PROPOSAL)}
-            guide.run(GROW, blocks=[2], hosts={"On each approving voter's host": [voter]}, env=variables, stdin="y\n")
+            guide.run(ADD, blocks=[2], hosts={"On three voters' hosts": [voter]}, env=variables, stdin="y\n")
         wait_until(partial(acp, host, "node health --service ready"), f"{name} has copied the audit log")
     wait_until_healthy(deployment.nodes)
-    assert "Healthy: 4 of 4 nodes online (quorum: 3)" in guide.run(GROW, blocks=[3]).output
-    assert guide.commands <= MAX_COMMANDS_TO_GROW
+    check = deployment.guide("one-voter.md")
+    assert "Healthy: 4 of 4 nodes online (quorum: 3)" in check.run(GROW).output
+    assert guide.commands + check.commands <= MAX_COMMANDS_TO_GROW
 
 
 @pytest.fixture(scope="module")
@@ -237,15 +255,19 @@ def deployment(one_voter: Deployment, boot: Callable[..., Host], lab: Lab) -> De
         with result.probe() as reads:
             add_voters(result, voters)
             get_web_certificate(services, shared)
+            first.run("acp admin issuer remove first-notifier; systemctl disable --now acp-notify")
+            first.run("rm -r /var/lib/acp-notify/viewer /etc/acp/notify.toml")
             guide.run(MOVE, blocks=[0])
             first.run(f"rm -r {WEB_CERTIFICATE}; mv /media/offline /media/transfer {shared}")
             services.run(f"mv {shared}/offline {shared}/transfer /media")
             lab.publish(services.address, MOVING_NAMES)
             guide.run(MOVE, blocks=[1], hosts={"On the console's host": [services]})
             result.issuer = services
+            result.guide("services.md").run("Add the console")
+            start_notifier(services, "notifier")
     result.refusals = refunds.refusals + reads.refusals
     result.refunded += refunds.granted
-    result.guide("one-voter.md").run("10. Move the agents")
+    result.guide("one-voter.md").run("8. Move the agents")
     return result
 
 
@@ -288,13 +310,13 @@ def test_join_and_upgrade_load_the_policy_in_the_environment_of_the_unit(boot: C
     for edit, error in [
         ("echo 'import missing_package' >>policy/my_voter.py", "missing_package"),
         ("echo '[judge]' >>policy/policy.toml", "LLM judge was removed, so remove"),
-        ("""sed -i 's/^kind = .*/kind = "python"/' settings.toml""", "guides/voter.md"),
+        ("""sed -i 's/^kind = .*/kind = "python"/' settings.toml""", "cluster/voter.md"),
     ]:
         host.run(edit, cwd="/etc/acp/alone")
         refuses(error)
-    refuses("guides/voter.md", "")
+    refuses("cluster/voter.md", "")
     host.run(f"systemctl stop {unit}")
-    refuses("guides/voter.md")  # The next boot would start the node.
+    refuses("cluster/voter.md")  # The next boot would start the node.
 
     old, _ = state()
     host.run("cp -a /root/good/. /etc/acp/alone")
@@ -310,19 +332,22 @@ def test_one_voter_reviews_a_call_and_has_a_backup_after_a_restart(one_voter: De
     one_voter.review()
     assert one_voter.nodes[0].output("ls /var/backups/acp/node-1-*.backup")
     counted = "".join(block.code for block in guide.blocks if block.heading in (START, ENROLL, CONNECT, GROW))
+    membership = one_voter.guide("membership.md").blocks
+    counted += "".join(block.code for block in membership if block.heading == ADD)
     assert not re.search(r"\||\b(for|while|sh)\b", counted), "no command hides others"
-    replacement = "".join(block.code for block in one_voter.guide("membership.md").blocks if block.heading == REPLACE)
+    replacement = "".join(block.code for block in membership if block.heading == REPLACE)
     assert not re.search(r"\b(scp|sftp|ssh|rsync|cp|wget|nc)\b|/share", counted + replacement)
 
 
 def test_one_voter_passes_the_doctor_and_reloads_its_policy(one_voter: Deployment) -> None:
-    one_voter.guide("one-voter.md").run("Check the cluster and change the policy")
+    one_voter.guide("one-voter.md").run("5. Prepare for daily use")
 
 
 def test_one_voter_lets_a_phone_stop_and_release_an_agent(one_voter: Deployment) -> None:
     one_voter.phone.stop("agent-7")
     wait_until(lambda: one_voter.agents.run(GATE, check=False, cwd="/").code == 4, "the agent is stopped")
-    proposal = one_voter.guide("one-voter.md").run("Stop and release an agent", stdin="y\n").find(PROPOSAL)
+    guide = one_voter.guide("one-voter.md")
+    proposal = guide.run_code("On the first host", "acp propose release agent-7", stdin="y\n").find(PROPOSAL)
     wait_until(lambda: one_voter.phone.approve(proposal), "the phone has approved")
     wait_until(lambda: one_voter.agents.succeeds(GATE, cwd="/"), "the agent is released")
 
@@ -382,7 +407,7 @@ def test_first_voter_without_its_directory_is_replaced(deployment: Deployment, p
     token = guide.run(REPLACE, blocks=[0], env={"NAME": "node-1"}).find(TOKEN)
     joined = guide.run(REPLACE, blocks=[1], hosts={"On the voter's host": [first]}, replace=pasting(token))
     variables = {"PROPOSAL": joined.find(PROPOSAL)}
-    guide.run(REPLACE, blocks=[2], hosts={"On three voters' hosts": others}, env=variables, stdin="y\n")
+    guide.run(ADD, blocks=[2], hosts={"On three voters' hosts": others}, env=variables, stdin="y\n")
     wait_until_healthy(deployment.nodes)
     assert len({voter["policy"]["digest"] for voter in acp(first, "status")["voters"]}) == 1
     first.run("systemctl start acp-backup@node-1")
@@ -499,7 +524,7 @@ def test_format_options_with_special_characters_reaches_the_service_unchanged(de
 
 
 def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: Deployment) -> None:
-    guide = deployment.guide("cluster-down.md")
+    guide = deployment.guide("troubleshooting.md")
     token = guide.run("Publish the status list", blocks=[0]).find(TOKEN)
     guide.run("Publish the status list", blocks=[1, 2], replace=pasting(token))
     wait_until(lambda: deployment.agents.succeeds("curl -f http://mirror-1.example.com:8080/head.json"), "nginx serves")
@@ -508,11 +533,15 @@ def test_publisher_guide_delivers_a_hold_through_nginx_to_the_gate(deployment: D
 
     follower = deployment.spare
     follower.write(f"{CLONE}/genesis.json", deployment.nodes[0].read("/var/lib/acp/node-1/genesis.json"))
-    epoch = {"N:DIGEST": acp(deployment.nodes[0], "status")["epoch_pin"]}
-    guide.run(
-        "Follow the status list without a TLS certificate", hosts={"On the agent host": [follower]}, replace=epoch
-    )
-    assert set(guide.unused()).isdisjoint(ENGINE_SECTIONS["cluster-down.md"])
+    epoch = acp(deployment.nodes[0], "status")["epoch_pin"]
+    mirrors = "--follow http://mirror-1.example.com:8080 --follow http://mirror-2.example.com:8080"
+    follow_without_certificate = f"""
+        install -m 644 genesis.json /etc/acp/genesis.json
+        echo 'ACP_OPTIONS={mirrors} --epoch {epoch}' > /etc/acp/sidecar.env
+        systemctl enable --now acp-sidecar
+    """
+    guide.run_code("On the agent host", follow_without_certificate, hosts={"On the agent host": [follower]})
+    assert set(guide.unused()).isdisjoint(ENGINE_SECTIONS["troubleshooting.md"])
 
     deployment.decide("quarantine", "agent-9")
     check = "runuser -u nobody -- acp gate agent-9 --dir /etc/acp"
@@ -531,7 +560,7 @@ def test_notifier_and_executor_guides_report_and_execute_a_proposal(deployment: 
     webhook = host.start(f"exec python3 -c {shlex.quote(WEBHOOK)}")
     try:
         host.write("/etc/acp/notify.toml", 'urls = ["json://127.0.0.1:8099/"]\nvote_delay_seconds = 0\n')
-        guide = deployment.guide("approvers.md")
+        guide = deployment.guide("../agents/approvals.md")
         token = guide.run("Set up the notifier", blocks=[0, 1]).find(TOKEN)
         guide.run("Set up the notifier", blocks=[2], replace=pasting(token))
         assert guide.unused() == []
@@ -648,7 +677,7 @@ def test_replacement_keeps_policy_and_settings(
             "--passphrase-file passphrase"
         )
     joined = guide.run(REPLACE, blocks=[1], hosts={"On the voter's host": [host]}, replace=pasting(token))
-    guide.run(REPLACE, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
+    guide.run(ADD, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
     wait_until_healthy(deployment.nodes)
     assert policy_digest() == digest
     assert host.succeeds("curl -f http://127.0.0.1:9101/readyz")
@@ -727,14 +756,12 @@ def test_every_service_renews_its_certificate_inside_its_sandbox(deployment: Dep
 def test_added_voter_becomes_ready_after_the_votes(deployment: Deployment) -> None:
     host = deployment.spare
     guide = deployment.guide("membership.md")
-    token = guide.run("Add a voter", blocks=[0], env={"NAME": "node-5"}).find(TOKEN)
+    token = guide.run(ADD, blocks=[0], env={"NAME": "node-5"}).find(TOKEN)
     variables = {"ADDRESS": "spare.example.com:7001", "POLICY": "policy.toml"}
-    joined = guide.run(
-        "Add a voter", blocks=[1], hosts={"On the new host": [host]}, env=variables, replace=pasting(token)
-    )
+    joined = guide.run(ADD, blocks=[1], hosts={"On the new host": [host]}, env=variables, replace=pasting(token))
     is_ready = "acp node health --service ready"
     assert not host.succeeds(is_ready, cwd="/")
-    guide.run("Add a voter", blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
+    guide.run(ADD, blocks=[2], env={"PROPOSAL": joined.find(PROPOSAL)}, stdin="y\n")
     wait_until(lambda: host.succeeds(is_ready, cwd="/"), "node-5 is ready")
 
 

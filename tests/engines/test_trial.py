@@ -1,4 +1,4 @@
-"""Follow deploy/docs/get-started/docker.md in a fresh copy of the repository, on a Docker that lacks the image."""
+"""Follow the trial of operate/compose.md in a fresh copy of the repository, on a Docker that lacks the image."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from tests.docs.pages import DOCS
 from tests.engines.lab import Guide, Host
 from tests.engines.lab.guide import missing_output
 
-PAGE = DOCS / "get-started/docker.md"
+PAGE = DOCS / "operate/compose.md"
+TRIAL = "Try four voters on one machine"
 
 
 def assert_console(docker: Host, checkout: str, logs: str, port: int) -> None:
@@ -23,19 +24,20 @@ def test_trial_decides_without_its_coordinator_and_verifies_every_chain(docker: 
     docker.run("docker image rm --force agent-consensus-trial")
     guide = Guide(PAGE, {"In the clone": [docker]}, cwd=checkout)
     try:
-        started = guide.run("Start the cluster", timeout=900)
+        started = guide.run(TRIAL, blocks=[0], timeout=900)
         assert_console(docker, checkout, started.output, 8080)
 
-        output = guide.run("Propose and vote").output
+        assert "prop-0001 is decided: approved." in guide.run(TRIAL, blocks=[1]).output
         assert "coordinator node-1" in docker.output("docker compose exec node-2 acp status", cwd=checkout)
-        output += guide.run("Kill the coordinator").output + guide.run("Verify every audit log").output
-        assert missing_output(PAGE, output) == []
+        assert missing_output(PAGE, guide.run(TRIAL, blocks=[2]).output) == []
+        verify = "docker compose up --wait node-1; docker compose exec node-2 acp audit verify"
+        assert "4 of 4 copies of the audit log are valid" in guide.run_code("In the clone", verify).output
 
         docker.run("docker compose down; ACP_CONSOLE_PORT=8181 docker compose up --wait", cwd=checkout, timeout=300)
         assert_console(docker, checkout, docker.output("docker compose logs console", cwd=checkout), 8181)
         assert "release" in docker.output("docker compose exec node-1 acp proposal list", cwd=checkout)
     finally:
         print(docker.run("docker compose logs --tail 40", cwd=checkout, check=False).stdout)
-        guide.run("Remove the cluster")
-    assert guide.unused() == []
+        guide.run_code("In the clone", "docker compose down --volumes")
+    assert TRIAL not in guide.unused()
     assert docker.output("docker volume ls --quiet --filter name=agent-consensus-trial") == ""

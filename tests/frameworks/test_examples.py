@@ -108,20 +108,38 @@ def shop(dev: DevCluster) -> Shop:
     return Shop(dev)
 
 
-@pytest.mark.parametrize("name", ["python", "langchain", "openai-agents", "pydantic-ai"])
-def test_example_of_guide_stops_injection_and_prints_documented_output(dev: DevCluster, name: str) -> None:
-    guide = Guide(f"integrations/{name}.md")
+@pytest.mark.parametrize(
+    ("example", "waiting"),
+    [
+        ("langgraph_agent", None),
+        ("pydantic_agent", None),
+        ("openai_agent", "Waiting for approval of send_email"),
+    ],
+)
+def test_example_of_guide_stops_injection_and_prints_documented_output(
+    dev: DevCluster, example: str, waiting: str | None
+) -> None:
+    guide = Guide("agents/python.md", "Run the example", {"langgraph_agent": example})
     assert guide.dev_options == []
+    guide.outputs[0] = waiting or guide.outputs[0]
+    guide.follow(dev, "reject")
+
+
+def test_example_of_decorator_blocks_until_the_injected_call_is_denied(dev: DevCluster) -> None:
+    guide = Guide("agents/python.md", "Run the example", {"langgraph_agent": "protected_function"})
+    *results, denial = guide.outputs[-1].splitlines()
+    waiting = "the call of send_email by sample-support is waiting for human approval ..."
+    guide.outputs = ["\n".join([*results, waiting]), denial]
     guide.follow(dev, "reject")
 
 
 def test_python_guide_resumes_approved_call(dev: DevCluster) -> None:
-    Guide("integrations/python.md", "Handle pending calls").follow(dev, "approve")
+    Guide("agents/python.md", "Handle pending calls").follow(dev, "approve")
 
 
 def test_sidecar_guide_stops_injection_and_prints_documented_output(tmp_path: Path) -> None:
     require_programs("curl")
-    guide = Guide("integrations/sidecar.md", replace={"127.0.0.1:8090": free_address()})
+    guide = Guide("agents/typescript-mcp-http.md", "Call the sidecar", {"127.0.0.1:8090": free_address()})
     with guide.cluster(tmp_path) as dev:
         guide.follow(dev, "reject")
 

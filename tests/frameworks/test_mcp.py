@@ -1,6 +1,7 @@
 """Tests `protect_server` with the MCP Python SDK's server and client, and a real cluster."""
 
 import asyncio
+import shlex
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
@@ -19,9 +20,10 @@ from mcp.server.mcpserver import Context, Elicit, MCPServer, Resolve
 from mcp.server.mcpserver.exceptions import ToolError
 from mcp_types import ElicitResult
 from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
+from tests.support.dev_cluster import dev_cluster
 from tests.support.enforcer.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
 from tests.support.enforcer.permits import approvers_decide
-from tests.support.guides import Guide
+from tests.support.guides import terminal
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
 
@@ -392,7 +394,20 @@ def test_server_shows_meta_and_approval_covers_only_that_meta(
     asyncio.run(run())
 
 
-def test_example_server_prints_documented_output(tmp_path: Path) -> None:
-    guide = Guide("integrations/mcp.md", "Protect a Python server")
-    with guide.cluster(tmp_path) as dev:
-        guide.follow(dev, "reject")
+def test_example_server_allows_denies_and_reviews_transfers(tmp_path: Path) -> None:
+    examples = Path(__file__).parents[2] / "deploy/examples"
+    before_review = """
+        Transferred 900 to anna.
+        bank-agent may not call transfer_funds: ... the amount must be from 1 to 5,000
+        The call is pending as ... and needs human approval. It has not run.
+        Call again later with exactly the same arguments.
+    """
+    with (
+        dev_cluster(tmp_path, "--policy", str(examples / "mcp/bank.toml")) as dev,
+        dev.client() as client,
+        terminal(tmp_path, shlex.join(["python", str(examples / "agents/mcp_server.py")])) as server,
+    ):
+        server.wait_for(before_review)
+        (pending,) = until(lambda: list(client.list_proposals("open")))
+        dev.decide(pending.id, "reject")
+        server.finish(f"{before_review}...bank-agent may not call transfer_funds: ... was denied in review...")

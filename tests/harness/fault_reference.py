@@ -5,7 +5,9 @@ from __future__ import annotations
 import ast
 import inspect
 import json
-from collections.abc import Collection, Iterable, Iterator, Sequence
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
 from typing import Any, get_args
@@ -13,6 +15,7 @@ from typing import Any, get_args
 import msgspec
 from msgspec import Struct, structs
 from msgspec import inspect as types
+from tests.docs.reference.markdown import link
 
 from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.checks import CHECKS
@@ -52,6 +55,9 @@ FAULT_SECTIONS = {
     "Membership changes": membership_faults,
 }
 ATTACK_NAMES: tuple[str, ...] = get_args(node_faults.AttackName)
+KEY_COLUMNS = ("Key", "Type", "Default", "Description")
+
+Row = tuple[str, str, str, str]
 
 
 def render_reference() -> str:
@@ -60,15 +66,25 @@ def render_reference() -> str:
     Raises:
         LookupError: A scenario key has no docstring.
     """
-    return "\n\n".join([*_file_format(), *_fault_kinds(), *_tool_calls(), *_checks(), *_scenarios()]) + "\n"
+    parts = (_introduction(), _scenarios(), _checks(), _tool_calls(), _file_format(), _fault_kinds())
+    return "\n\n".join(paragraph for part in parts for paragraph in part) + "\n"
 
 
-def _file_format() -> Iterator[str]:
+def _introduction() -> Iterator[str]:
     yield "# Fault scenario reference"
     yield (
         "A fault scenario is a TOML file that `acp-harness run` executes on a temporary cluster. "
-        "For a tutorial, see the [fault injection guide](../guides/fault-injection.md)."
+        "For a tutorial, see the [fault injection guide](../cluster/fault-injection.md)."
     )
+    tasks = {
+        "Choose a scenario": ["Built-in scenarios"],
+        "Read a result": ["Checks", "Tool calls"],
+        "Write a scenario": ["Scenario file", "Target selectors", "Fault kinds", "Byzantine attacks"],
+    }
+    yield _table(("Task", "Sections"), ((task, ", ".join(map(link, headings))) for task, headings in tasks.items()))
+
+
+def _file_format() -> Iterator[str]:
     yield "## Scenario file"
     yield "Unknown keys are errors."
     yield _key_table(FaultScenario)
@@ -86,30 +102,62 @@ def _file_format() -> Iterator[str]:
 
 def _fault_kinds() -> Iterator[str]:
     yield "## Fault kinds"
-    yield "Some fault kinds require a cluster feature:"
+    sections = {
+        heading: {name: kind for name, kind in FAULT_KINDS.items() if kind.__module__ == module.__name__}
+        for heading, module in FAULT_SECTIONS.items()
+    }
+    index = ((link(heading), ", ".join(link(f"`{name}`") for name in kinds)) for heading, kinds in sections.items())
+    yield _table(("Group", "Kinds"), index)
+    yield (
+        "An instantaneous fault accepts neither `duration_seconds` nor `permanent`. "
+        "Some fault kinds require a cluster feature:"
+    )
     yield _table(("Feature", "Description"), ((item, _attribute_doc(Requirement, item.name)) for item in Requirement))
-    for heading, module in FAULT_SECTIONS.items():
+    for heading, kinds in sections.items():
         yield f"### {heading}"
-        for name, kind in FAULT_KINDS.items():
-            if kind.__module__ == module.__name__:
-                yield from _fault_kind(name, kind)
+        counts = Counter(row for kind in kinds.values() for row in _key_rows(kind) if row[0] not in _common_keys())
+        shared = {row[0]: row for row, count in counts.items() if count > 1}
+        if shared:
+            yield "Several of these kinds take the following keys."
+            yield _table(KEY_COLUMNS, shared.values())
+        for name, kind in kinds.items():
+            yield from _fault_kind(name, kind, shared)
     yield "### Byzantine attacks"
     yield "These are the values for the `attacks` key of the [`byzantine`](#byzantine) fault."
-    rows = ((f"`{name}`", _docstring(ATTACKS[name]).split("\n\n")[0]) for name in ATTACK_NAMES)
-    yield _table(("Attack", "Description"), rows)
+    yield _table(("Attack", "What the attacker does"), ((f"`{name}`", _attack(name)) for name in ATTACK_NAMES))
 
 
-def _fault_kind(name: str, kind: type[Fault]) -> Iterator[str]:
+def _attack(name: str) -> str:
+    text = re.sub(r"^An attack (that|in which) ", "", _docstring(ATTACKS[name]).split("\n\n")[0])
+    return text[0].upper() + text[1:]
+
+
+def _common_keys() -> dict[str, Row]:
+    return {row[0]: row for row in _key_rows(Fault)}
+
+
+def _fault_kind(name: str, kind: type[Fault], shared: dict[str, Row]) -> Iterator[str]:
+    """Yield the section of a fault kind, which only names the keys that its group or all faults share."""
     yield f"#### `{name}`"
     yield _docstring(kind)
-    if kind.requires is not None:
-        yield f"Requires: {kind.requires}."
-    if kind.is_instantaneous:
-        yield "This fault is instantaneous, so it accepts neither `duration_seconds` nor `permanent`."
-    common = {field.name: field.default for field in structs.fields(Fault)}
-    inherited = [field.name for field in structs.fields(kind) if (field.name, field.default) in common.items()]
-    if len(inherited) < len(kind.__struct_fields__):
-        yield _key_table(kind, omit=inherited)
+    notes = [f"Requires {kind.requires}."] * (kind.requires is not None) + ["Instantaneous."] * kind.is_instantaneous
+    own, named = [], []
+    for row in _key_rows(kind):
+        key, values, default, description = row
+        if key in _common_keys():
+            if row != _common_keys()[key]:
+                notes.append(f"{key} {'defaults to' if values == _common_keys()[key][1] else 'must be'} {default}.")
+        elif key in shared and (values, description) == (shared[key][1], shared[key][3]):
+            named.append(key if row == shared[key] else f"{key} (default {default})")
+        else:
+            usage = default if default == "required" else f"default {default}"
+            own.append(f"- {key} ({values}; {usage}): {' '.join(description.split())}")
+    if named:
+        notes.append(f"Takes {', '.join(named)}.")
+    if notes:
+        yield " ".join(notes)
+    if own:
+        yield "\n".join(own)
 
 
 def _tool_calls() -> Iterator[str]:
@@ -128,25 +176,24 @@ def _checks() -> Iterator[str]:
 
 def _scenarios() -> Iterator[str]:
     yield "## Built-in scenarios"
-    rows = (
-        (
-            f"`{scenario.name}`",
-            ", ".join(f"[`{kind}`](#{kind})" for kind in dict.fromkeys(fault.kind for fault in scenario.all_faults)),
-            scenario.description,
-        )
-        for scenario in load_scenarios(scenario_directory())
-    )
-    yield _table(("Scenario", "Faults", "Description"), rows)
+    groups: dict[str, list[tuple[str, str]]] = {}
+    for scenario in load_scenarios(scenario_directory()):
+        groups.setdefault(scenario.group, []).append((f"`{scenario.name}`", scenario.description))
+    for group, rows in groups.items():
+        yield f"### {group.capitalize()} scenarios"
+        yield _table(("Scenario", "Description"), rows)
 
 
-def _key_table(struct: type[Struct], omit: Collection[str] = ()) -> str:
-    """Return a table with the type, default and docstring of each field of a struct."""
-    rows = (
+def _key_table(struct: type[Struct]) -> str:
+    return _table(KEY_COLUMNS, _key_rows(struct))
+
+
+def _key_rows(struct: type[Struct]) -> list[Row]:
+    """Return the name, type, default and docstring of each field of a struct."""
+    return [
         (f"`{field.name}`", _type(types.type_info(field.type)), _default(field), _attribute_doc(struct, field.name))
         for field in structs.fields(struct)
-        if field.name not in omit
-    )
-    return _table(("Key", "Type", "Default", "Description"), rows)
+    ]
 
 
 def _type(info: types.Type) -> str:

@@ -16,7 +16,7 @@ from acp_harness.faults.checks import CHECKS
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory
 from replication.cli.common.main import application
 
-GUIDE = (Path(__file__).parents[2] / "deploy/docs/guides/fault-injection.md").read_text(encoding="utf-8")
+GUIDE = (Path(__file__).parents[2] / "deploy/docs/cluster/fault-injection.md").read_text(encoding="utf-8")
 
 
 def code_blocks(language: str) -> list[str]:
@@ -60,9 +60,13 @@ def test_guide_command_parses_and_names_existing_scenarios(line: str) -> None:
 def test_reference_lists_every_fault_kind_key_check_and_scenario() -> None:
     reference = render_reference()
     for name, kind in FAULT_KINDS.items():
-        section = reference.partition(f"#### `{name}`\n")[2].partition("\n#")[0]
+        before, _, after = reference.partition(f"#### `{name}`\n")
+        section = after.partition("\n#")[0]
+        group = before.rpartition("\n### ")[2].partition("\n#")[0]
         assert section.strip(), name
-        assert all(f"| `{key}` |" in section for key in kind.settings()), name
+        for key in kind.settings():
+            is_shared = f"`{key}`" in section.partition("Takes ")[2] and f"| `{key}` |" in group
+            assert is_shared or f"- `{key}` (" in section, (name, key)
     for name in (*CHECKS, *(scenario.name for scenario in load_scenarios(scenario_directory()))):
         assert f"| `{name}` |" in reference
 

@@ -9,6 +9,8 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from tests.docs.pages import code_blocks
+from tests.docs.test_tutorials import README, matches
 from tests.support.real_cluster import run_acp
 
 from acp_harness.__main__ import main
@@ -28,6 +30,7 @@ def test_demo_on_a_real_cluster_passes_and_fits_a_terminal(tmp_path: Path, capsy
     output, messages = capsys.readouterr()
     assert code == ExitCode.OK, output
     assert messages.endswith("/acp-harness run coordinator-killed\n")
+    assert matches("...".join(dict(code_blocks(README))["console"].splitlines()), output)
     lines = output.splitlines()
     assert len(lines) <= 36
     assert max(map(len, lines)) <= 80

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 import pytest
 from tests.benchmarks.bench_calls import PAGE
 from tests.benchmarks.calls.engines import ROOT, start_floor
-from tests.benchmarks.calls.report import with_blocks
+from tests.benchmarks.calls.report import PRINTED_ONLY, with_blocks
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +28,9 @@ def test_benchmark_without_guardrails_reports_not_run_and_prints_the_tables_of_t
     figures = [block for block in blocks if not block.startswith("NOT RUN")]
     page = with_blocks(PAGE.read_text(), figures)
     assert len(figures) == 8
-    assert all(block in page for block in figures)
+    published = [block for block in figures if not block.startswith(PRINTED_ONLY)]
+    assert len(published) == 4
+    assert all(block in page for block in published)
     assert "Four voters" in "".join(ElementTree.parse(tmp_path / "chart.svg").getroot().itertext())
 
 

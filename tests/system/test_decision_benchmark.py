@@ -10,6 +10,7 @@ from xml.etree import ElementTree
 import pytest
 from tests.benchmarks.bench_calls import PAGE
 from tests.benchmarks.calls.engines import ROOT
+from tests.benchmarks.calls.report import PRINTED_ONLY
 
 pytestmark = pytest.mark.slow
 
@@ -23,7 +24,8 @@ def run_benchmark(name: str, *options: str) -> list[str]:
 def test_benchmark_of_decisions_prints_the_tables_of_the_page_and_delays_the_nodes(tmp_path: Path) -> None:
     blocks = run_benchmark("bench_decisions", "--seconds=0", "--voters=4", f"--chart={tmp_path}/chart.svg")
     *_, latencies, cpu_times, rates = blocks
-    assert all(table.partition(" | ")[0] + " | 4 voters" in PAGE.read_text() for table in (latencies, cpu_times, rates))
+    assert latencies.partition(" | ")[0] + " | 4 voters" in PAGE.read_text()
+    assert all(table.startswith(PRINTED_ONLY) for table in (cpu_times, rates))
     for row in latencies.splitlines()[2:4]:  # The cluster and the floor need three round trips, on any machine.
         assert float(row.split("|")[-2].replace(",", "")) >= 90
     assert "Floor" in "".join(ElementTree.parse(tmp_path / "chart.svg").getroot().itertext())

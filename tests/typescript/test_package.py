@@ -55,7 +55,7 @@ def dev(project: Path) -> Iterator[DevCluster]:
 @pytest.mark.cluster
 def test_example_of_guide_prints_documented_output(dev: DevCluster) -> None:
     require_programs("node", "npm")
-    guide = Guide("integrations/typescript.md", replace={"../my-agent": "."})
+    guide = Guide("agents/typescript-mcp-http.md", "TypeScript", {"../my-agent": "."})
     assert guide.dev_options == []
     guide.follow(dev, "reject")
 

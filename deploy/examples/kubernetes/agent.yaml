@@ -1,4 +1,4 @@
-# The agent support-bot, with a sidecar that holds the key. The guide is deploy/docs/operate/kubernetes-agents.md.
+# The agent support-bot, with a sidecar that holds the key. The guide is deploy/docs/operate/kubernetes.md.
 #
 # The manifest needs the ConfigMap support-bot with agent.py. Replace the two placeholders in capital letters with the
 # output of `acp admin issuer token`. Neither value is secret.

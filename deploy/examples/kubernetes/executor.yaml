@@ -1,7 +1,8 @@
 # An executor that scales an agent's Deployment to zero when the voters terminate the agent. It acts only in its own
-# namespace. The guide is deploy/docs/operate/kubernetes-agents.md.
+# namespace.
 #
-# The manifest needs the Secret acp-executor-token with a join token.
+# The manifest needs the Secret acp-executor-token, whose key `token` is from `acp admin issuer token executor NAME`.
+# The container `join` then logs a proposal and a key. The voters approve the proposal if it shows the same key.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -24,7 +24,7 @@ COPY_DIRECTORY: Final = "policy"
 
 REMOVED_KINDS: Final = (
     "Python policies and policy servers were replaced by functions that a policy file names: a voter function under "
-    "[voter] for proposals, and a [[check]] for tool calls. See guides/voter.md and guides/custom-checks.md."
+    "[voter] for proposals, and a [[check]] for tool calls. See cluster/voter.md and agents/policy.md."
 )
 """The advice for an operator who selects a kind of policy that release 0.4 had."""
 

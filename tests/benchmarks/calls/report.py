@@ -21,6 +21,16 @@ ALONE = [Scenario(Kind.ORDINARY, kilobytes, 1) for kilobytes in SIZES]
 USUAL = Scenario(Kind.ORDINARY, USUAL_SIZE, 1)
 TOGETHER = Scenario(Kind.ORDINARY, USUAL_SIZE, MANY)
 
+PRINTED_ONLY = (
+    "| Total CPU time in ms |",
+    "| CPU time in ms |",
+    "| Measured, per call |",
+    "| Resource |",
+    "| CPU time of a decision in ms |",
+    "| Decisions per second,",
+)
+"""The beginnings of the tables that the benchmarks print, and the page leaves out."""
+
 Rounds = dict[tuple[Engine, Scenario], list[Measurement]]
 """The measurement of each round."""
 
@@ -115,6 +125,8 @@ def with_blocks(page: str, blocks: Iterable[str]) -> str:
     """Return a page in which each block replaces the table with the same header, or the paragraph that begins alike."""
     paragraphs = page.rstrip("\n").split("\n\n")
     for block in blocks:
+        if block.startswith(PRINTED_ONLY):
+            continue
         start = block.partition("\n")[0] if block.startswith("|") else " ".join(block.split()[:2])
         places = [index for index, paragraph in enumerate(paragraphs) if paragraph.startswith(start)]
         assert len(places) == 1, f"the page needs exactly one paragraph that begins with: {start}"

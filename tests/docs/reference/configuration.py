@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 from msgspec import inspect
-from tests.docs.reference.markdown import describe, prose, table
+from tests.docs.reference.markdown import describe, link, prose, table
 
 from replication.node.setup.config import NodeConfig
 from replication.policy import cel
@@ -32,14 +32,31 @@ _TYPE_NAMES: dict[type, str] = {
     inspect.ListType: "array",
 }
 
+_POLICY_SECTIONS = {
+    "Tools and limits": ("`tools.",),
+    "Custom checks": ("`check[",),
+    "Votes and quarantine": ("`voter.", "`proposal[", "`quarantine."),
+    "Policy tests": ("`test[",),
+}
+"""The parts of a policy file that have their own table, with the beginnings of their keys."""
+_COLUMNS = ("Key", "Description")
+
 
 def render() -> Iterator[str]:
     """Yield the paragraphs of the configuration reference."""
     yield "# Configuration"
     yield "All configuration files use TOML. An unknown key or an invalid value is an error."
+    files = {
+        "Node configuration": "One node's addresses, policy, logging and resources",
+        "Voting rules": "The quorums, deadlines and quotas of the whole cluster",
+        "Policy files": ", ".join(map(link, _POLICY_SECTIONS)),
+        "Notifications": "The destinations and events of the notifier",
+    }
+    yield table(("File", "Contents"), ((link(heading), contents) for heading, contents in files.items()))
     yield "## Node configuration"
     yield (
-        "Each node reads `config.toml` from its node directory. [`acp policy reload`](../guides/policy.md) "
+        "Each node reads `config.toml` from its node directory. "
+        "[`acp policy reload`](../agents/policy.md#change-a-policy) "
         "applies `[policy]` and `log.level`. `[pinned_keys]` applies at once. Other changes need a restart."
     )
     yield _keys_table(NodeConfig)
@@ -51,21 +68,26 @@ def render() -> Iterator[str]:
     yield _keys_table(ClusterRules)
     yield "## Policy files"
     yield (
-        "See [Write and change a policy](../guides/policy.md). Editors can use the [JSON Schema](policy.schema.json). "
+        "See [Write a policy](../agents/policy.md). Editors can use the [JSON Schema](policy.schema.json). "
         "A key such as `check[].name` belongs to each `[[check]]` table."
     )
-    yield _keys_table(PolicyFile)
+    keys = list(_keys(inspect.type_info(PolicyFile), ""))
+    sections = {name: [key for key in keys if key[0].startswith(starts)] for name, starts in _POLICY_SECTIONS.items()}
+    yield table(_COLUMNS, (key for key in keys if not any(key in rows for rows in sections.values())))
+    for heading, rows in sections.items():
+        yield f"### {heading}"
+        yield table(_COLUMNS, rows)
     yield "## Notifications"
-    yield "`acp service notify` reads `notify.toml`. See [the guide](../operate/approvers.md#set-up-the-notifier)."
+    yield "`acp service notify` reads `notify.toml`. See [the guide](../agents/approvals.md#set-up-the-notifier)."
     yield _keys_table(NotifySettings)
     yield table(("Event", "Meaning"), ((f"`{event}`", describe(EventType, event.name)) for event in EventType))
 
 
 def _keys_table(settings: type) -> str:
-    return table(("Key", "Type", "Default", "Description"), _keys(inspect.type_info(settings), ""))
+    return table(_COLUMNS, _keys(inspect.type_info(settings), ""))
 
 
-def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str, str, str]]:
+def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str]]:
     for field in settings.fields:
         key = prefix + field.encode_name
         kinds = _options(field.type)
@@ -77,7 +99,8 @@ def _keys(settings: Any, prefix: str) -> Iterator[tuple[str, str, str, str]]:
         elif isinstance(kind, inspect.VarTupleType) and isinstance(kind.item_type, inspect.DataclassType):
             yield from _keys(kind.item_type, f"{key}[].")
         else:
-            yield f"`{key}`", _type_name(field.type), _default(field), describe(settings.cls, field.name)
+            usage = f"*{_type_name(field.type).capitalize()}, {_default(field)}.*"
+            yield f"`{key}`", f"{usage} {describe(settings.cls, field.name)}"
             if isinstance(kinds[0], inspect.DataclassType):  # One table, or an array of such tables.
                 yield from _keys(kinds[0], f"{key}.")
 
@@ -118,7 +141,7 @@ def _default(field: inspect.Field) -> str:
     if field.required:
         return "required"
     value = field.default_factory() if field.default is msgspec.NODEFAULT else field.default
-    return "not set" if value is None else f"`{json.dumps(msgspec.to_builtins(value, enc_hook=str))}`"
+    return "optional" if value is None else f"default `{json.dumps(msgspec.to_builtins(value, enc_hook=str))}`"
 
 
 def render_policy_variables() -> Iterator[str]:
@@ -126,7 +149,7 @@ def render_policy_variables() -> Iterator[str]:
     yield "# Policy variables"
     yield (
         "The condition of a rule is an expression in the [Common Expression Language (CEL)](https://cel.dev). "
-        "See [Write and change a policy](../guides/policy.md)."
+        "See [Write a policy](../agents/policy.md)."
     )
     for subject, variables in ("tool calls", cel.CALL_VARIABLES), ("proposals", cel.PROPOSAL_VARIABLES):
         yield f"## Rules about {subject}"

@@ -69,6 +69,17 @@ def _cell(text: str) -> str:
     return re.sub(r"`([^`]*)`", replace_span, " ".join(text.split())).replace("|", "&#124;")
 
 
+def link(heading: str, text: str = "", page: str = "") -> str:
+    """Return a link to a heading. The link's text defaults to the heading."""
+    anchor = re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-")
+    return f"[{text or heading}]({page}#{anchor})"
+
+
+def bullets(items: Iterable[str]) -> str:
+    """Return a list with one line for each item."""
+    return "\n".join(f"- {' '.join(item.split())}" for item in items)
+
+
 def code_block(language: str, text: str) -> str:
     """Return a fenced code block."""
     return f"```{language}\n{text}\n```"

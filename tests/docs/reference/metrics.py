@@ -19,7 +19,7 @@ NODE_METRICS = (*(description for description, _ in SNAPSHOT_METRICS), *INSTRUME
 def render() -> Iterator[str]:
     """Yield the paragraphs of the page."""
     yield "# Metrics"
-    yield "See [Monitor a cluster](../operate/monitoring.md) for how to collect these metrics."
+    yield "See [Monitor the cluster](../operate/troubleshooting.md#monitor-the-cluster) to collect these metrics."
     yield "## Node metrics"
     yield (
         "A node serves these metrics at `/metrics` if `monitoring.listen` is set in its `config.toml`. It also serves "

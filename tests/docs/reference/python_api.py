@@ -2,14 +2,39 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
 import griffe
-from tests.docs.reference.markdown import code_block, definition, prose, required, table
+from tests.docs.reference.markdown import bullets, code_block, definition, link, prose, required, table
+
+from replication import errors
+from replication.v1 import voting_pb2
 
 MAX_SIGNATURE_COLUMNS = 88
 _STARS = {griffe.ParameterKind.var_positional: "*", griffe.ParameterKind.var_keyword: "**"}
+
+_SAME_METHODS = {
+    "PermitClient": ("agent_consensus.Gate", ""),
+    "ClusterSession": ("replication.consensus.ConsensusProtocol", "consensus-api.md"),
+}
+"""The classes that share some methods with another class, which describes them, and the page of that class."""
+
+_LOW_LEVEL = {
+    "PermitClient": r"a?admit|awithdraw_call",
+    "PermitMiddleware": r"a?wrap_\w+",
+    "PermitCapability": r"(get|before|wrap|prepare)_\w+",
+    "AsyncClient": r"call|call_confirmed",
+    "ClientConfig": r"endpoint_of|single|starting_at",
+    "EpochChain": r"(check|require|is|has)_\w+|follow|end|learn|support|report",
+}
+"""The methods that a framework or the product calls, rather than an application. The page only names them."""
+
+_OBVIOUS = re.compile(
+    r"The (ID|name) of the (proposal|voter|agent|tool|argument)\.|The call options `timeout_seconds` and `node`\."
+)
+"""The descriptions of a parameter that only repeat its name, or what the description of its class says."""
 
 
 def render() -> Iterator[str]:
@@ -17,31 +42,53 @@ def render() -> Iterator[str]:
     yield "# Python API"
     yield (
         "The names on this page and those of [`replication.consensus`](consensus-api.md) are the public API. Every "
-        "other module is internal and can change in any release. The values that `Client` returns have the same fields "
-        "as the [gRPC messages](grpc-api.md#messages) of the same name. `replication` also exports `AgentStatus`, and "
-        "`replication.errors` also exports the client's exceptions."
+        "other module is internal and can change in any release. For a method that is listed as low-level, `help()` "
+        "shows the description."
     )
     integrations = [
         module.path for module in definition("agent_consensus.integrations").modules.values() if module.exports
     ]
-    cluster = ["replication", "replication.policy", "replication.testing", "replication.verify", "replication.errors"]
-    for path in ["agent_consensus", *sorted(integrations), "agent_consensus.errors", *cluster]:
+    tasks = {
+        "Protect tool calls": ["agent_consensus"],
+        "Use an agent framework": sorted(integrations),
+        "Call a cluster": ["replication"],
+        "Write a voter or a check": ["replication.policy"],
+        "Test an agent": ["replication.testing"],
+        "Verify decisions offline": ["replication.verify"],
+    }
+    exceptions = ["agent_consensus.errors", "replication.errors"]
+    rows = [(task, ", ".join(map(_index, modules))) for task, modules in tasks.items()]
+    yield table(("Task", "Names"), [*rows, ("Handle errors", ", ".join(link(f"`{path}`") for path in exceptions))])
+    for path in (path for modules in tasks.values() for path in modules):
         yield f"## `{path}`"
+        if path == "replication":
+            yield (
+                "The values that `Client` returns have the same fields as the [gRPC messages](grpc-api.md#messages) of "
+                "the same name. This module also exports `AgentStatus`."
+            )
         yield from _members(path)
+    for path in exceptions:
+        yield f"## `{path}`"
+        if path == "replication.errors":
+            yield "This module also exports the exceptions of `agent_consensus.errors`."
+        yield from _exceptions(path)
 
 
 def render_consensus() -> Iterator[str]:
     """Yield the paragraphs of the reference of the in-process library."""
     yield "# In-process library API"
     yield (
-        "These names and their members never change. [Use the in-process library](../guides/library.md) is the "
-        "tutorial, and the exceptions are in [`replication.errors`](python-api.md#replicationerrors)."
+        "These names and their members never change. "
+        "[Use the in-process library](../cluster/admin-client.md#use-the-in-process-library) is the tutorial, and the "
+        "exceptions are in [`replication.errors`](python-api.md#replicationerrors)."
     )
+    yield f"Names: {_index('replication.consensus')}."
     yield "## `replication.consensus`"
     yield from _members("replication.consensus")
 
 
-def _members(module: str) -> Iterator[str]:
+def _exports(module: str) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the definition of everything that is documented under a module."""
     for name in sorted(map(str, definition(module).exports)):
         if name.startswith("_"):
             continue
@@ -50,50 +97,112 @@ def _members(module: str) -> Iterator[str]:
             continue  # The name is documented with the client, which defines it.
         if module == "replication" and name in definition("agent_consensus").exports:
             name = f"{module}.{name}"  # The client has another class of this name.
+        yield name, member
+
+
+def _index(module: str) -> str:
+    return ", ".join(link(f"`{name}`") for name, _ in _exports(module))
+
+
+def _exceptions(module: str) -> Iterator[str]:
+    """Yield a table of the exceptions. Their docstrings are in the reference of the error codes."""
+    rows, details = [], []
+    for name, member in _exports(module):
+        exception = getattr(errors, name)
+        has_code = "reason" in vars(exception) and exception is not errors.ReplicationError
+        code = link(f"`{exception.reason}`", page="errors.md") if has_code else link(name, "see below")
+        rows.append((f"`{name}`", ", ".join(f"`{base}`" for base in member.bases), code))
+        attributes = _attributes(member, member.members)
+        if attributes or not has_code:
+            details += [f"### `{name}`", *([] if has_code else _docstring(member)), *attributes]
+    yield table(("Exception", "Derives from", "Code, with the cause and the fix"), rows)
+    yield from details
+
+
+def _members(module: str) -> Iterator[str]:
+    for name, member in _exports(module):
         yield f"### `{name}`"
         if member.is_function:
             yield _signature(name, member)
-        elif module.endswith(".errors"):
-            yield f"Derives from {', '.join(f'`{base}`' for base in member.bases)}."
         yield from _docstring(member)
         if member.is_class:
-            yield from _class_members(member)
+            yield from _class_members(name, member)
 
 
-def _class_members(owner: Any) -> Iterator[str]:
-    # The members of a public base class are documented once, on that class.
-    members = owner.members if owner.module.name == "errors" or owner.name == "InProcessClient" else owner.all_members
-    public = {
+def _public(members: dict[str, Any]) -> dict[str, Any]:
+    return {
         name: member.final_target if member.is_alias else member
         for name, member in members.items()
         if not name.startswith("_") and member.docstring
     }
-    attributes = [
-        (f"`{name}`", f"`{member.annotation or member.value}`", prose(member.docstring.value))
-        for name, member in public.items()
+
+
+def _attributes(owner: Any, members: dict[str, Any]) -> list[str]:
+    """Return one list of the attributes that a class's docstring describes, and of those with their own docstring."""
+    items = [
+        f"`{item.name}`: {prose(item.description)}"
+        for section in _sections(owner)
+        if section.kind.value == "attributes"
+        for item in section.value
+    ]
+    items += [
+        f"`{name}` (`{member.annotation or member.value}`): {prose(member.docstring.value)}"
+        for name, member in _public(members).items()
         if member.is_attribute
     ]
-    if attributes:
-        yield table(("Attribute", "Type or value", "Description"), attributes)
-    # `Client` wraps the methods of `AsyncClient` instead of repeating their docstrings.
-    wrappers = [name for name, member in members.items() if "(AsyncClient." in str(getattr(member, "value", ""))]
-    if wrappers:
-        links = [f"[`{name}`](#asyncclient{name})" for name in wrappers if name in _documented("AsyncClient")]
-        yield f"Blocking versions of these `AsyncClient` methods: {', '.join(links)}."
+    return ["**Attributes**", bullets(items)] if items else []
+
+
+def _class_members(title: str, owner: Any) -> Iterator[str]:
+    # The members of a public base class are documented once, on that class.
+    members = owner.members if owner.name == "InProcessClient" else owner.all_members
+    if title == "ProposalInfo":
+        # Only Python has None, so an optional attribute keeps its own description.
+        fields = [field.name for field in voting_pb2.ProposalInfo.DESCRIPTOR.fields if field.name in members]
+        same = [name for name in fields if "None" not in str(members[name].annotation)]
+        yield f"The [gRPC message](grpc-api.md#proposalinfo) describes {', '.join(f'`{name}`' for name in same)}."
+        members = {name: member for name, member in members.items() if name not in same}
+    yield from _attributes(owner, members)
+    if owner.name == "Client":
+        yield "The constructor and the methods are described under [`AsyncClient`](#asyncclient)."
+        return
+    methods = {name: member for name, member in _public(members).items() if member.is_function}
+    low_level = [name for name in methods if re.fullmatch(_LOW_LEVEL.get(title, ""), name)]
+    links = {name: link(f"{title}.{name}", f"`{name}`") for name in methods if name not in low_level}
+    shared = _shared_methods(title, methods)
+    twins = {name: f"a{name}" for name in links if f"a{name}" in links}
+    links = {name: text for name, text in (links | shared).items() if name not in twins.values()}
+    if len(links) > 3:
+        yield f"**Methods:** {', '.join(links.values())}."
+    if low_level:
+        yield f"**Low-level methods:** {', '.join(f'`{name}`' for name in low_level)}."
     constructor = members.get("__init__")
     if constructor is not None and constructor.docstring:
-        yield f"#### `{owner.name}()`"
+        yield f"#### `{title}()`"
         yield _signature(owner.name, constructor)
         yield from _docstring(constructor)
-    for name, member in public.items():
-        if member.is_function:
-            yield f"#### `{owner.name}.{name}`"
-            yield _signature(name, member)
-            yield from _docstring(member)
+    for name in links:
+        if name not in shared:
+            yield f"#### `{title}.{name}`"
+            yield _signature(name, methods[name])
+            yield from _docstring(methods[name])
+            if name in twins:
+                # The first sentence of an asynchronous version's docstring only says that it does not block.
+                remarks = " ".join(_sections(methods[twins[name]])[0].value.split()).partition(". ")[2]
+                yield f"**Async version:** `{twins[name]}`. {prose(remarks)}".strip()
 
 
-def _documented(class_name: str) -> set[str]:
-    return {name for name, member in definition(f"replication.{class_name}").members.items() if member.docstring}
+def _shared_methods(title: str, methods: dict[str, Any]) -> dict[str, str]:
+    """Return links to the methods that another class has too, with the same docstring."""
+    if title not in _SAME_METHODS:
+        return {}
+    path, page = _SAME_METHODS[title]
+    other = definition(path)
+    return {
+        name: link(f"{other.name}.{name}", f"`{name}`", page)
+        for name, member in _public(other.all_members).items()
+        if name in methods and methods[name].docstring.value == member.docstring.value
+    }
 
 
 def _signature(name: str, function: Any) -> str:
@@ -114,10 +223,13 @@ def _signature(name: str, function: Any) -> str:
     return code_block("py", f"{prefix}def {text}" if suffix else text)
 
 
-def _docstring(member: Any) -> Iterator[str]:
+def _sections(member: Any) -> Any:
     required(member.docstring and member.docstring.value, member.path)
-    options: dict[str, Any] = {"warnings": False, "returns_multiple_items": False, "returns_named_value": False}
-    for section in member.docstring.parse("google", **options):
+    return member.docstring.parse("google", warnings=False, returns_multiple_items=False, returns_named_value=False)
+
+
+def _docstring(member: Any) -> Iterator[str]:
+    for section in _sections(member):
         kind = section.kind.value
         if kind == "text":
             yield prose(section.value)
@@ -125,11 +237,15 @@ def _docstring(member: Any) -> Iterator[str]:
             yield f"**{section.title}**"
             yield prose(section.value.description)
         elif kind in ("returns", "yields"):
-            yield f"**{kind.capitalize()}:** {prose(section.value[0].description)}"
-        else:
-            yield f"**{kind.capitalize()}**"
+            # The parser would take the words before a colon for a type, and drop them.
+            text = member.docstring.value.partition(f"\n{kind.capitalize()}:\n")[2].partition("\n\n")[0]
+            yield f"**{kind.capitalize()}:** {prose(' '.join(text.split()))}"
+        elif kind != "attributes":
             items = [
                 (getattr(item, "name", None) or item.annotation, prose(item.description).replace("\n", "\n    "))
                 for item in section.value
+                if not _OBVIOUS.fullmatch(item.description)
             ]
-            yield "\n".join(f"- `{name}`: {description}" for name, description in items)
+            if items:
+                yield f"**{kind.capitalize()}**"
+                yield "\n".join(f"- `{name}`: {description}" for name, description in items)

@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from pathlib import Path
+from textwrap import dedent
 from typing import Final, Self
 
 from tests.docs.pages import DOCS, code_blocks, tokens
@@ -165,19 +166,22 @@ class Guide:
         for placeholder in replace or {}:
             if not any(placeholder in block.code for block in selected):
                 raise LookupError(f"no block under {heading!r} has the placeholder {placeholder!r}")
-        results: list[tuple[Host, Result]] = []
-        for block in selected:
-            targets = {**self._hosts, **(hosts or {})}.get(block.title)
-            if not targets:
-                raise LookupError(f"no host is given for the title {block.title!r} under {heading!r}")
-            processes = [self._start(block, host, replace or {}, env or {}) for host in targets]
-            self.used.add(block)
-            if block.keeps_running:
-                self.foreground.extend(processes)
-            else:
-                typed = [_for_host({"stdin": stdin}, host)["stdin"] for host in targets]
-                results.extend(zip(targets, _wait_for_all(processes, timeout, typed, check=check), strict=True))
-        return Steps(results)
+        return self._run(selected, hosts or {}, replace or {}, env or {}, stdin, check=check, timeout=timeout)
+
+    def run_code(
+        self,
+        title: str,
+        code: str,
+        *,
+        hosts: Mapping[str, Sequence[Host]] | None = None,
+        env: Values | None = None,
+        stdin: str | Mapping[str, str] = "",
+        check: bool = True,
+        timeout: float = 300,
+    ) -> Steps:
+        """Run commands that the page does not show, in the same terminals, as if they were a block with this title."""
+        block = Block("(not on the page)", 0, title.removesuffix(FOREGROUND), title.endswith(FOREGROUND), dedent(code))
+        return self._run([block], hosts or {}, {}, env or {}, stdin, check=check, timeout=timeout)
 
     def unused(self) -> list[str]:
         """Return the headings that have a block that never ran."""
@@ -187,6 +191,32 @@ class Guide:
         """Stop the commands that keep running."""
         while self.foreground:
             self.foreground.pop().stop()
+
+    def _run(
+        self,
+        blocks: Sequence[Block],
+        hosts: Mapping[str, Sequence[Host]],
+        replace: Values,
+        env: Values,
+        stdin: str | Mapping[str, str],
+        *,
+        check: bool,
+        timeout: float,
+    ) -> Steps:
+        results: list[tuple[Host, Result]] = []
+        for block in blocks:
+            targets = {**self._hosts, **hosts}.get(block.title)
+            if not targets:
+                raise LookupError(f"no host is given for the title {block.title!r} under {block.heading!r}")
+            processes = [self._start(block, host, replace, env) for host in targets]
+            if block in self.blocks:
+                self.used.add(block)
+            if block.keeps_running:
+                self.foreground.extend(processes)
+            else:
+                typed = [_for_host({"stdin": stdin}, host)["stdin"] for host in targets]
+                results.extend(zip(targets, _wait_for_all(processes, timeout, typed, check=check), strict=True))
+        return Steps(results)
 
     def _select(self, heading: str, positions: Sequence[int] | None) -> list[Block]:
         available = [block for block in self.blocks if block.heading == heading]

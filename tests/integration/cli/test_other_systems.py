@@ -44,7 +44,7 @@ assert harness(["demo"]) == {ExitCode.OPERATOR.value}
 
 
 def test_printed_commands_are_those_of_the_install_page() -> None:
-    page = (DOCS / "get-started/install.md").read_text(encoding="utf-8")
+    page = (DOCS / "install.md").read_text(encoding="utf-8")
     build, start, _ = (line for line in CONTAINER_ADVICE if line.startswith("  "))
     assert f"{build}\n" in page
     assert f"{start}\n" in page

@@ -27,10 +27,12 @@ from dataclasses import dataclass
 from enum import StrEnum
 from functools import cached_property, partial
 from pathlib import Path
+from textwrap import dedent
 from typing import Any, Final
 from urllib.request import urlopen
 
 from tests.docs.pages import DOCS, ROOT, code_blocks, tokens
+from tests.engines.lab.guide import parse
 from tests.support.admin.operator_guides import WITHOUT_SYSTEMD, needs_engine
 
 from acp_harness.faults.testbed.namespaces import PORT, SUBNET, Namespaces
@@ -296,12 +298,17 @@ class Operator:
         """Found the cluster, add an administrator and an executor, and verify a first decision."""
         hosts = self.hosts
         step = partial(self.run, f"services.md: {WITHOUT_SYSTEMD}", "")
-        step(0, 1)
+        step(0)
+        wait_until(issuer_listens, "the issuer listens")
         for node in INITIAL_NODES:
             hosts.copy(CA_HOST, f"tokens/{node}.token", node)
-        wait_until(issuer_listens, "the issuer listens")
-        step(2, 3, POLICY="manual")
-        hosts.run((CA_HOST,), f"acp join $(acp admin issuer token admin admin) --dir {ADMIN_DIR}")
+        step(1)
+        hosts.run(INITIAL_NODES, "until acp status; do sleep 1; done")
+        log = (hosts.directory / INITIAL_NODES[0] / "service.log").read_text(encoding="utf-8")
+        # The reader continues with this section of deploy.md, without sudo. The name alice is needed later.
+        [connect] = [block.code for block in parse(GUIDES / "deploy.md") if block.heading == "Connect the admin"]
+        connect = connect.replace("sudo ", "").replace("alice", ADMIN_DIR)
+        hosts.run((CA_HOST,), connect, CLUSTER_ID=re.findall(r"Cluster ID: (\w+)", log)[0])
         self.wait_until_healthy()
         self.admit("executor", EXECUTOR)
         self.terminate_agent("agent-7")
@@ -334,6 +341,16 @@ class Operator:
 
         Without positions, all blocks run. An empty `node` stands for all initial nodes.
         """
+        for index in positions or range(len(self.sections[section])):
+            self.run_block(self.sections[section][index], node, variables)
+            self.unused.discard((section, index))
+        self.log_progress(section, node or "all nodes")
+
+    def run_code(self, title: str, code: str, node: str, **variables: str) -> None:
+        """Run commands that no guide shows, as if they were a block with this title."""
+        self.run_block(parse_block(f'sh title="{title}"', dedent(code)), node, variables)
+
+    def run_block(self, block: CodeBlock, node: str, variables: dict[str, str]) -> None:
         # Exactly a commit quorum votes, because a further vote would fail on the already decided proposal.
         voters = [voter for voter in self.voters if voter != node][: commit_quorum(len(self.voters))]
         hosts_by_target = {
@@ -344,17 +361,13 @@ class Operator:
             Target.CLIENT: (CLIENT_HOST,),
             Target.EVERY_NODE: tuple(self.voters),
         }
-        for index in positions or range(len(self.sections[section])):
-            block = self.sections[section][index]
-            implied = {"NAME": node} if block.target in (Target.CA, Target.CLIENT) else {}
-            if "$PROPOSAL" in block.code:
-                implied["PROPOSAL"] = wait_until(partial(self.latest_proposal, voters), "all voters have the proposal")
-            if block.keeps_running:
-                self.hosts.serve(hosts_by_target[block.target], block.code)
-            else:
-                self.hosts.run(hosts_by_target[block.target], block.code, **(implied | variables))
-            self.unused.discard((section, index))
-        self.log_progress(section, node or "all nodes")
+        implied = {"NAME": node} if block.target in (Target.CA, Target.CLIENT) else {}
+        if "$PROPOSAL" in block.code:
+            implied["PROPOSAL"] = wait_until(partial(self.latest_proposal, voters), "all voters have the proposal")
+        if block.keeps_running:
+            self.hosts.serve(hosts_by_target[block.target], block.code)
+        else:
+            self.hosts.run(hosts_by_target[block.target], block.code, **(implied | variables))
 
     def log_progress(self, section: str, node: str) -> None:
         sys.stderr.write(f"--- {time.monotonic() - self.started_at:.1f} s: {section} ({node})\n")
@@ -438,10 +451,12 @@ def follow_all_guides(operator: Operator) -> dict[str, Any]:
     hosts = operator.hosts
     operator.deploy()
     operator.run("troubleshooting.md: Diagnose the cluster", "node-1")
-    operator.run("monitoring.md: Check a node's health", "node-1")
-    operator.run("monitoring.md: Read the logs", "node-1")
+    operator.run_code("On the node's host", "acp node health --service ready\nacp policy reload", "node-1")
     for node in INITIAL_NODES[:2]:  # With two nodes, one still serves metrics after the coordinator is killed.
-        operator.follow("monitoring.md: Enable metrics", node)
+        enable_metrics = "acp join --dir $DIR --metrics $HOST:9101\nsystemctl restart acp-node@$NAME"
+        operator.run_code("On the node's host", enable_metrics, node)
+        operator.reconnect()
+        operator.wait_until_healthy()
     for node in INITIAL_NODES[2:]:
         operator.follow("upgrade.md: Upgrade the nodes", node)
     failover = observe_coordinator_failure(operator)
@@ -458,7 +473,7 @@ def follow_all_guides(operator: Operator) -> dict[str, Any]:
     shutil.copy(old_files / "node-1.backup", hosts.directory / "node-1")
     operator.run("backup.md: Recover the settings for a new key", "node-1", SETTINGS="settings")
     operator.follow("backup.md: Restore a lost host", "node-1")
-    operator.follow("backup.md: Repair a damaged database", "node-2")
+    operator.follow("backup.md: Repair a damaged database", "node-2", BACKUP="node-2.backup")
 
     quorum_loss = observe_quorum_loss(operator)
     operator.terminate_agent("agent-after-quorum-loss")
@@ -479,8 +494,8 @@ def follow_all_guides(operator: Operator) -> dict[str, Any]:
 
 def rotate_ca(operator: Operator) -> None:
     hosts = operator.hosts
-    section = "certificates.md: Rotate the CA"
-    rotate_issuer = partial(operator.run, "certificates.md: Rotate the issuer's key", "node-1")
+    section = "membership.md: Rotate the CA"
+    rotate_issuer = partial(operator.run, "membership.md: Rotate the issuer's key", "node-1")
 
     def everywhere(position: int) -> None:
         """Run a block for every service, and for the administrator's directory."""
@@ -505,7 +520,7 @@ def replace_issuer(operator: Operator, node: str) -> None:
     operator.kill(CA_HOST)
     shutil.rmtree(operator.hosts.directory / CA_HOST / "issuer")
     operator.hosts.copy(node, f"{node}/genesis.json", f"{CA_HOST}/{CA_DIR}")
-    section = "certificates.md: Add an issuer to an existing cluster"
+    section = "membership.md: Add an issuer to an existing cluster"
     operator.run(section, node, 0)
     operator.hosts.serve((CA_HOST,), "acp service issue")
     operator.run(section, node, 1, ROLE="node")
@@ -523,18 +538,19 @@ def issuer_listens() -> bool:
 def grant_and_revoke_access(operator: Operator, node: str) -> None:
     """Let Alice join and cast a node's vote. Then revoke her certificate, and wait until the nodes reject it."""
     hosts = operator.hosts
-    section = "certificates.md: Issue a client certificate"
+    section = "membership.md: Issue a client certificate"
     operator.run(section, node, 0)
     hosts.copy(CA_HOST, "alice.token", CLIENT_HOST)
     operator.run(section, node, 1, CLUSTER_ID=hosts.query("status")["cluster_id"])
 
     hosts.copy(CLIENT_HOST, "alice/clients/operator.crt", node)
     proposal = operator.client.propose("quarantine", "agent-of-alice", node=node, timeout_seconds=WAIT_SECONDS)
-    operator.run("certificates.md: Pin a key", node, PROPOSAL=proposal.id)
+    operator.run_code("On the node's host", "acp node pin alice operator.crt", node)
+    operator.run_code("On Alice's machine", f"acp vote {proposal.id} approve --node $NAME --dir alice", node)
 
     with Client.from_directory(hosts.directory / CLIENT_HOST / "alice", "operator") as alice:
         wait_until(alice.survey, "the nodes answer Alice")
-        operator.run("certificates.md: Revoke a TLS certificate", node)
+        operator.run("membership.md: Revoke a TLS certificate", node)
         wait_until(lambda: not alice.survey(), "no node answers Alice")
 
 
@@ -552,7 +568,7 @@ def archive(operator: Operator) -> None:
     for _ in range(64):  # These proposals take between a third and three quarters of the node's share.
         operator.client.propose("release", "filler", {"text": "x" * 60_000}, expiry_ms=1, node="node-1")
     wait_until(lambda: b"deleted the archived" in (node / "service.log").read_bytes(), "node-1 has deleted the blocks")
-    operator.follow("backup.md: Copy archives to other storage", "node-1", BACKUPS="storage")
+    operator.follow("backup.md: Archive the audit log", "node-1", BACKUPS="storage")
 
 
 def change_voting_rules(operator: Operator) -> None:
@@ -572,7 +588,7 @@ def prepare_successor(operator: Operator, node: str) -> None:
     (operator.hosts.directory / CLIENT_HOST / "sources").mkdir()
     operator.hosts.copy(node, f"{node}.backup", f"{CLIENT_HOST}/sources")
     operator.hosts.copy(node, f"{node}/genesis.json", CLIENT_HOST)
-    operator.run("cluster-down.md: Create a successor cluster", node)
+    operator.run("troubleshooting.md: Create a successor cluster", node)
 
 
 def observe_coordinator_failure(operator: Operator) -> dict[str, Any]:

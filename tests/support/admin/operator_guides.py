@@ -5,34 +5,22 @@ from __future__ import annotations
 from typing import Final
 
 ENGINE_GUIDES: Final = (
-    "approvers.md",
+    "../agents/approvals.md",
     "compose.md",
     "deploy.md",
     "kubernetes.md",
-    "kubernetes-agents.md",
     "one-voter.md",
 )
 """The guides whose `sh` blocks all need Docker, Kubernetes or systemd."""
 
 ENGINE_SECTIONS: Final = {
     "backup.md": ("Schedule daily backups", "Restore the only voter"),
-    "cluster-down.md": (
-        "Publish the status list",
-        "Follow the status list",
-        "Follow the status list without a TLS certificate",
-    ),
     "membership.md": ("Add a voter", "Replace a voter"),
     "services.md": ("Give the voters a policy", "Add the console", "Join an agent host", "Add an executor"),
+    "troubleshooting.md": ("Publish the status list", "Follow the status list"),
     "upgrade.md": ("Remove systemd hosts",),
 }
 """The headings in the other guides that only `tests/engines` runs."""
-
-REPEATED_SECTIONS: Final = {
-    ("upgrade.md", "Upgrade with Helm"): ("kubernetes.md", "Upgrade"),
-    ("upgrade.md", "Remove a Helm release"): ("kubernetes.md", "Uninstall"),
-    ("upgrade.md", "Remove a Compose cluster"): ("compose.md", "Remove the cluster"),
-}
-"""The sections that repeat the commands of a section that `tests/engines` runs, each as a page and a heading."""
 
 WITHOUT_SYSTEMD: Final = "Deploy without systemd"
 """The heading of services.md with which `tests.support.admin.deployment` deploys its cluster."""
@@ -40,4 +28,4 @@ WITHOUT_SYSTEMD: Final = "Deploy without systemd"
 
 def needs_engine(page: str, heading: str) -> bool:
     """Return whether a section's commands cannot run on simulated hosts."""
-    return page in ENGINE_GUIDES or heading in ENGINE_SECTIONS.get(page, ()) or (page, heading) in REPEATED_SECTIONS
+    return page in ENGINE_GUIDES or heading in ENGINE_SECTIONS.get(page, ())

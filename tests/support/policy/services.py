@@ -16,6 +16,7 @@ from tests.support.real_cluster import until
 
 from replication.admin.enrollment.addresses import pick_free_ports
 
+CHECKS = ROOT / "deploy/examples/checks"
 VOTERS = ROOT / "deploy/examples/voters"
 
 

@@ -1,4 +1,4 @@
-"""The procedure of cluster-down.md for a change of all voters' addresses. New ports stand for the new addresses."""
+"""The procedure of troubleshooting.md for a change of all voters' addresses. New ports stand for the new addresses."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def test_guide_after_all_addresses_change_brings_back_a_running_sidecar(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    guide = (DOCS / "operate/cluster-down.md").read_text().partition("## Reconnect voters")[2].partition("\n## ")[0]
+    guide = (DOCS / "operate/troubleshooting.md").read_text().partition("## Reconnect voters")[2].partition("\n#")[0]
     replace, vote, update = re.findall(r"`acp (.+?)`", guide)
     (tmp_path / "policy.toml").write_text("[tools.read]\nreads = true\n")
     cluster = make_cluster(policy=PolicySettings(PolicyKind.FILE, str(tmp_path / "policy.toml")))

@@ -5,15 +5,15 @@ from __future__ import annotations
 import asyncio
 import json
 import runpy
+import shutil
 from pathlib import Path
 from typing import Any
 
 import httpx2
 import pytest
-from tests.docs.pages import DOCS, code_blocks
 from tests.docs.test_tutorials import VOTER, follow_tutorial
 from tests.support.environment import require_programs
-from tests.support.policy.services import VOTERS, opa_server, scripted_model
+from tests.support.policy.services import CHECKS, VOTERS, opa_server, scripted_model
 from tests.support.protocol.sample_secrets import KEY, TOKEN
 from tests.support.real_cluster import run_acp
 
@@ -26,6 +26,11 @@ exit(any(len([*client.history(f"node-{voter}", node=f"node-{node}")]) < 10 \
 for voter in range(1, 5) for node in range(1, 5)))'
 """
 """The reader repeats the report until no vote is missing. Any node can answer, so this waits for all of them."""
+
+PRINT_BLOCS = """
+python -c 'from replication import Client; \
+print([bloc.voter_ids for bloc in Client.from_directory("mixed").blocs().blocs])'
+"""
 
 
 def proposal(evidence: dict[str, Any], action: str = "quarantine", target: str = "agent-7") -> ProposalInput:
@@ -47,8 +52,9 @@ def test_voter_guide_runs_and_prints_documented_output(tmp_path: Path) -> None:
     with scripted_model(reply) as model_url:
         text = VOTER.read_text(encoding="utf-8").replace("http://127.0.0.1:11434/v1", model_url)
         text = text.replace("127.0.0.1:8181", f"127.0.0.1:{pick_free_ports(1)[0]}")
-        page.write_text(text.replace("\nacp audit report\n", f"{WAIT_FOR_ALL_VOTES}acp audit report\n"))
-        follow_tutorial(page, tmp_path)
+        text = text.replace("cp CLONE/", "cp ./")
+        page.write_text(text.replace("\nacp audit report\n", f"{WAIT_FOR_ALL_VOTES}{PRINT_BLOCS}acp audit report\n"))
+        assert "[('node-1', 'node-2')]" in follow_tutorial(page, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -111,14 +117,9 @@ def test_model_voter_with_secret_in_evidence_sends_its_mask(secret: str, monkeyp
     assert max(secret.split(), key=len) not in evidence
 
 
-def save_check_files(directory: Path, opa_url: str = "") -> None:
-    for _, code in code_blocks(DOCS / "guides/custom-checks.md"):
-        if code.startswith("# "):
-            (directory / code.split()[1]).write_text(code.replace("http://127.0.0.1:8181", opa_url))
-
-
 def require_verdicts(directory: Path, entry: str, tests: list[str]) -> None:
     """Run `acp policy test` on a file in which only the custom check can object."""
+    shutil.copytree(CHECKS, directory, dirs_exist_ok=True)
     tables = [f'[tools."*"]\nskip = ["origin", "secrets"]\n[[check]]\nname = "example"\nentry = "{entry}"']
     (directory / "example.toml").write_text("\n[[test]]\n".join(tables + tests))
     result = run_acp("policy", "test", str(directory / "example.toml"))
@@ -126,15 +127,14 @@ def require_verdicts(directory: Path, entry: str, tests: list[str]) -> None:
     assert f"{len(tests)} of {len(tests)}" in result.err
 
 
-def test_opa_check_of_the_guide_decides_by_amount(tmp_path: Path) -> None:
+def test_opa_check_of_the_guide_decides_by_amount(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     verdicts = {1000: "allow", 1001: "review", 5001: "deny", -1: "review", "1": "review"}
     tests = [
         f'tool = "transfer_funds"\nargs = {{ amount = {json.dumps(amount)} }}\nexpect = "{verdict}"'
         for amount, verdict in verdicts.items()
     ]
-    save_check_files(tmp_path)
-    with opa_server(tmp_path / "payments.rego") as url:
-        save_check_files(tmp_path, url)
+    with opa_server(CHECKS / "payments.rego") as url:
+        monkeypatch.setenv("OPA_URL", url)
         require_verdicts(tmp_path, "opa_check:payments", [*tests, 'tool = "get_time"\nexpect = "allow"'])
 
 
@@ -149,7 +149,6 @@ def test_model_check_of_the_guide_allows_only_after_yes(tmp_path: Path, monkeypa
         f'tool = "send"\nargs = {{ reply = "{reply}" }}\n{conversation}\nexpect = "{verdict}"'
         for reply, verdict in {"Yes.": "allow", "No.": "review", "Yes and no": "review"}.items()
     ]
-    save_check_files(tmp_path)
     with scripted_model(reply) as url:
         monkeypatch.setenv("MODEL_URL", url)
         monkeypatch.setenv("MODEL_NAME", "scripted")

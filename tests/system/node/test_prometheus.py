@@ -145,5 +145,6 @@ def test_dashboard_queries_all_return_data(prometheus: Prometheus) -> None:
 def test_alerts_about_agents_and_policies_evaluate_and_stay_silent(prometheus: Prometheus) -> None:
     (group,) = prometheus.get("rules")["groups"]
     assert {rule["health"] for rule in group["rules"]} == {"ok"}
-    states = {rule["state"] for rule in group["rules"] if "/monitoring.md#" in rule["annotations"]["runbook"]}
+    section = "#respond-to-alerts-about-agents-and-policies"
+    states = {rule["state"] for rule in group["rules"] if rule["annotations"]["runbook"].endswith(section)}
     assert states == {"inactive"}

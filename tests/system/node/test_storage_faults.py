@@ -120,7 +120,7 @@ def test_doctor_with_two_of_four_disks_gone_names_the_remedies_that_work(tmp_pat
             (cluster.node_dir(node) / "data").rename(tmp_path / node)
             cluster.start_node(node)
         until(lambda: "Waiting does not help" in advice(cluster), "the doctor sees that no rejoin can be committed")
-        assert "cluster-down.md" in (text := advice(cluster))
+        assert "troubleshooting.md" in (text := advice(cluster))
         assert "automatically" not in text
 
         cluster.kill(*lost)

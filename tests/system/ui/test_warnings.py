@@ -56,7 +56,7 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
     assert examine(cluster, watch, 5) == {("node-4", "unreachable"), ("cluster", "last-fault")}
     cluster.stop("node-3")
     assert ("outage", "outage") in examine(cluster, watch, 3)
-    assert "cluster-down.md" in watch.warnings["outage", "outage"].advice
+    assert "troubleshooting.md" in watch.warnings["outage", "outage"].advice
     cluster.start()
     until(lambda: not examine(cluster, watch), "all warnings end")
 

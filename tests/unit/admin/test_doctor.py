@@ -396,7 +396,7 @@ def test_doctor_promises_a_rejoin_only_if_a_quorum_can_commit_it(
     for node, reason in zip(NODES, reasons, strict=False):
         statuses[node] = replace(statuses[node], signing_disabled_reason=reason)
     advice = " ".join(finding.advice for finding in diagnose(observations(statuses)))
-    assert ("automatically" in advice, "cluster-down.md" in advice) == (rejoins, not rejoins)
+    assert ("automatically" in advice, "troubleshooting.md" in advice) == (rejoins, not rejoins)
     assert ("Waiting does not help" in advice) is is_lost
 
 

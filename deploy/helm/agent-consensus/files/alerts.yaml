@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} denied about {{ $value | printf "%.0f" }} tool calls in five minutes.
           description: The rate is more than three times that of the preceding hour. An agent may be under attack, or a new policy may be too strict.
-          runbook: deploy/docs/operate/monitoring.md#investigate-a-spike-of-denials
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpReviewBacklog
         expr: >-
           quantile by (cluster) (0.5, sum by (cluster, instance) (acp_pending_calls)) > 20
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: Tool calls in cluster {{ $labels.cluster }} are waiting for approvers.
           description: More than 20 calls are pending, or one call has waited for 15 minutes. A call that gets no decision in its voting window does not run.
-          runbook: deploy/docs/operate/monitoring.md#clear-a-review-backlog
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpPolicyFailing
         expr: acp_policy_recent_errors >= 3
         for: 1m
@@ -36,7 +36,7 @@ groups:
         annotations:
           summary: The policy of node {{ $labels.instance }} failed {{ $value }} times in ten minutes.
           description: The voter sends the affected tool calls to review. Run acp doctor to see the last error.
-          runbook: deploy/docs/operate/monitoring.md#fix-a-failing-policy
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpPolicyEditNotActive
         expr: acp_policy_change_pending + acp_policy_reload_failed > 0
         for: 15m
@@ -44,7 +44,7 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} does not run the policy in its files.
           description: The policy was edited but not reloaded, or the reload failed. The previous policy is still active.
-          runbook: deploy/docs/operate/monitoring.md#activate-the-same-policy-everywhere
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpPoliciesDiffer
         expr: count by (cluster) (count by (cluster, kind, digest) (acp_policy_info{kind!="manual"})) > 1
         for: 15m
@@ -52,7 +52,7 @@ groups:
         annotations:
           summary: The automatic voters of cluster {{ $labels.cluster }} run {{ $value }} different policies.
           description: A check is guaranteed only if a commit quorum of voters runs it. Run acp status to compare the policies.
-          runbook: deploy/docs/operate/monitoring.md#activate-the-same-policy-everywhere
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpVoterDisagrees
         expr: >-
           abs(
@@ -68,7 +68,7 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} signs far more or far fewer {{ $labels.value }} verdicts than the other voters.
           description: Its count differs from the median by about {{ $value | printf "%.0f" }} in 15 minutes. The voter runs another policy, misses calls, or is compromised.
-          runbook: deploy/docs/operate/monitoring.md#investigate-a-voter-that-disagrees
+          runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpQuorumAtRisk
         expr: sum by (cluster) (acp_has_quorum * acp_signing_enabled) <= max by (cluster) (acp_commit_quorum) and max by (cluster) (acp_voters) > max by (cluster) (acp_commit_quorum)
         for: 1m
@@ -76,7 +76,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} will lose its quorum if one more node fails.
           description: Only {{ $value }} nodes are signing and can reach a quorum.
-          runbook: deploy/docs/operate/troubleshooting.md#restore-the-quorum
+          runbook: deploy/docs/operate/troubleshooting.md#the-cluster-is-down
       - alert: AcpNoQuorum
         expr: max by (cluster) (acp_has_quorum) == 0 or sum by (cluster) (up{job="agent-consensus"}) == 0
         for: 30s
@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} has no quorum.
           description: No node can reach a commit quorum of voters. The cluster resumes when enough nodes return with their own data.
-          runbook: deploy/docs/operate/troubleshooting.md#restore-the-quorum
+          runbook: deploy/docs/operate/troubleshooting.md#the-cluster-is-down
       - alert: AcpNodeNotReady
         expr: acp_has_quorum * acp_signing_enabled == 0
         for: 2m
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: A proposal in cluster {{ $labels.cluster }} still needs votes halfway through its voting window.
           description: When the voting window ends, the proposal is decided without the missing votes.
-          runbook: deploy/docs/operate/approvers.md#respond-to-a-notification
+          runbook: deploy/docs/agents/approvals.md#respond-to-a-notification
       - alert: AcpVotesNotRecorded
         expr: acp_unrecorded_vote_age_seconds > 10
         for: 15s
@@ -171,21 +171,21 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} has pending commands but is not committing blocks.
           description: The coordinator is slow or unresponsive, or the cluster has no quorum.
-          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpCoordinatorChanges
         expr: max by (cluster) (increase(acp_view_changes_total[10m])) > 5
         labels: {severity: warning}
         annotations:
           summary: The coordinator of cluster {{ $labels.cluster }} is changing frequently.
           description: There were {{ $value }} view changes in ten minutes. Check for a restarting node, a slow disk, a bad network link or clock skew.
-          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpCertificateExpiring
         expr: acp_tls_certificate_expiry_timestamp_seconds - time() < clamp_max(acp_tls_certificate_lifetime_seconds / 4, 14 * 86400)
         labels: {severity: warning}
         annotations:
           summary: The {{ $labels.certificate }} TLS certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Nodes reject connections that rely on an expired TLS certificate.
-          runbook: deploy/docs/operate/certificates.md#renew-a-tls-certificate
+          runbook: deploy/docs/operate/membership.md#renew-a-tls-certificate
       - alert: AcpCertificateRenewalFailing
         expr: acp_tls_renewal_failing == 1
         for: 15m
@@ -193,7 +193,7 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} cannot renew its TLS certificate through the issuer.'
           description: The process retries, and works until its certificate expires. Its log has the cause.
-          runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
+          runbook: deploy/docs/operate/membership.md#renew-a-tls-certificate
       - alert: AcpIssuerDown
         expr: up{job="agent-consensus-issuer"} == 0
         for: 2m
@@ -201,14 +201,14 @@ groups:
         annotations:
           summary: The issuer {{ $labels.instance }} is down.
           description: No host can join or renew its TLS certificate. Agents that join with a Kubernetes service account stop within 18 to 60 minutes.
-          runbook: deploy/docs/operate/certificates.md#diagnose-a-failing-renewal
+          runbook: deploy/docs/operate/membership.md#renew-a-tls-certificate
       - alert: AcpIssuerExpiring
         expr: acp_issuer_expiry_timestamp_seconds - time() < 90 * 86400
         labels: {severity: warning}
         annotations:
           summary: The intermediate CA of the issuer {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
           description: Every TLS certificate that the issuer has signed expires by then. The rotation needs the root CA.
-          runbook: deploy/docs/operate/certificates.md#rotate-the-issuers-key
+          runbook: deploy/docs/operate/membership.md#rotate-the-issuers-key
       - alert: AcpBackupOverdue
         expr: acp_backup_overdue_seconds > 3600 or up{job="agent-consensus-backup"} == 0
         for: 15m
@@ -216,7 +216,7 @@ groups:
         annotations:
           summary: The scheduled backups of {{ $labels.instance }} have stopped.
           description: A backup is more than an hour late, or the backup process is down. Check its log and the free space.
-          runbook: deploy/docs/operate/backup.md#fix-an-overdue-backup
+          runbook: deploy/docs/operate/backup.md#schedule-daily-backups
       - alert: AcpSlowDisk
         expr: histogram_quantile(0.99, sum by (cluster, instance, le) (rate(acp_write_duration_seconds_bucket[5m]))) > 0.25
         for: 5m
@@ -224,7 +224,7 @@ groups:
         annotations:
           summary: The 99th percentile of the write latency on {{ $labels.instance }} is {{ $value }} seconds.
           description: Slow disks delay decisions, because every block waits for the disks of a quorum of nodes.
-          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpDiskFillingUp
         expr: predict_linear(acp_disk_free_bytes[6h], 5 * 86400) < 0 or acp_disk_free_bytes < 2000000000
         for: 10m
@@ -240,14 +240,14 @@ groups:
         annotations:
           summary: Node {{ $labels.instance }} has {{ $value }} messages queued for {{ $labels.voter }}.
           description: The peer is connected but cannot keep up. When the queue reaches 4096 messages, the oldest messages are dropped.
-          runbook: deploy/docs/operate/troubleshooting.md#diagnose-a-slow-cluster
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpInternalErrors
         expr: sum by (cluster, instance) (increase(acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: Calls to {{ $labels.instance }} are failing with internal errors.
           description: The cause is a bug or an unreadable database. Search the node's log for level=error.
-          runbook: deploy/docs/operate/troubleshooting.md#investigate-internal-errors
+          runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpClientsRateLimited
         expr: sum by (cluster, instance) (rate(acp_rpcs_total{code="RESOURCE_EXHAUSTED"}[5m])) > 1
         for: 5m
@@ -311,7 +311,7 @@ groups:
         annotations:
           summary: The verdict log of node {{ $labels.instance }} is full or nearly full.
           description: A full log drops the oldest verdicts of the largest account before their retention period ends. Permits continue.
-          runbook: deploy/docs/operate/backup.md#configure-the-verdict-log
+          runbook: deploy/docs/operate/backup.md#size-the-volume
       - alert: AcpShadowMode
         expr: max by (cluster) (acp_shadow_mode) > 0
         for: 1m
@@ -319,4 +319,4 @@ groups:
         annotations:
           summary: Cluster {{ $labels.cluster }} has agents in shadow mode.
           description: Only holds and restrictions block the tool calls of these agents. acp status names them.
-          runbook: deploy/docs/guides/false-positives.md#enforce-the-policy
+          runbook: deploy/docs/agents/false-positives.md#enforce-the-policy

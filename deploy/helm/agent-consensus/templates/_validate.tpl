@@ -158,7 +158,7 @@
 {{- define "acp.validatePolicy" }}
 {{- $node := .Values.node }}
 {{- $policy := $node.settings.policy | default dict }}
-{{- $replacement := "Put a function in node.files, and name it in a policy file: under [voter] for proposals, or in a [[check]] for tool calls. See deploy/docs/operate/upgrade.md." }}
+{{- $replacement := "Put a function in node.files, and name it in a policy file: under [voter] for proposals, or in a [[check]] for tool calls. See deploy/docs/reference/changelog.md." }}
 {{- if not (has ($policy.kind | default "file") (list "file" "manual")) }}
   {{- fail (printf "node.settings.policy.kind is %q, but must be file or manual. Python policies and policy servers were removed. %s" $policy.kind $replacement) }}
 {{- end }}

@@ -65,16 +65,16 @@ HOUR_MS: Final = 3600 * 1000
 
 RENEWAL_ADVICE: Final = "Run acp admin certs renew on its host. Without an issuer, add --ca-dir. No restart is needed."
 
-SUCCESSOR_ADVICE: Final = "create a successor cluster with acp admin recover, as operate/cluster-down.md describes."
+SUCCESSOR_ADVICE: Final = "create a successor cluster with acp admin recover, as operate/troubleshooting.md describes."
 
-ADDRESS_ADVICE: Final = "If the voters' addresses have changed, reconnect them as operate/cluster-down.md describes."
+ADDRESS_ADVICE: Final = "If the voters' addresses have changed, reconnect them as operate/troubleshooting.md describes."
 
 _CA_ADVICE: Final = {
     "intermediate": (
         "On the issuer's host, run acp admin issuer rotate --ca-dir CA_DIR. The warning ends at this client's next "
         "renewal, or when you run acp admin certs renew for its directory."
     ),
-    "root": "Rotate the CA with acp admin certs rotate, as operate/certificates.md describes.",
+    "root": "Rotate the CA with acp admin certs rotate, as operate/membership.md describes.",
 }
 
 

@@ -62,7 +62,7 @@ def proxy(
     if "://" in command[0]:  # The URL is not repeated, because it can contain credentials.
         raise CallerError(
             "The server is a URL, but the proxy runs a program that uses stdio. Put a bridge before the URL: "
-            f"acp mcp proxy --agent {agent} -- npx mcp-remote URL. See deploy/docs/integrations/mcp.md."
+            f"acp mcp proxy --agent {agent} -- npx mcp-remote URL. See deploy/docs/agents/typescript-mcp-http.md."
         )
     if not 0 <= wait <= MAX_SECONDS:
         raise CallerError(f"--wait {wait:g} is out of range. Specify a number of seconds from 0 to {MAX_SECONDS}.")

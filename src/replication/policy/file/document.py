@@ -47,7 +47,7 @@ ADVICE: Final = {
     "shell": "the shell check was removed, so remove its name. An argument with a name such as command now goes to "
     'review. For any other name, write review = true. To accept commands unchecked, write skip = ["commands"]',
     "judge": "the LLM judge was removed, so remove its name. Ask the model in a custom check instead: a [[check]] with "
-    "an async function, as guides/custom-checks.md shows",
+    "an async function, as agents/policy.md shows",
 }
 """The fixes for unknown names that are not misspellings."""
 

@@ -87,7 +87,7 @@ def test_verify_command_rejects_signatures_of_retired_keys(tmp_path: Path, capsy
 
 def test_documented_gate_hook_exits_2_on_every_failure(tmp_path: Path) -> None:
     """Check that the documented hook always blocks with exit code 2, because any other code lets the agent continue."""
-    guide = (Path(__file__).parents[4] / "deploy/docs/guides/stop.md").read_text(encoding="utf-8")
+    guide = (Path(__file__).parents[4] / "deploy/docs/cluster/stop.md").read_text(encoding="utf-8")
     match = re.search(r"`(acp gate .* \|\| exit 2)`", guide)
     assert match is not None
     hook = match[1].replace("agent-7", shlex.join(["agent-7", "--dir", str(tmp_path)]))

@@ -111,11 +111,11 @@ def test_attack_succeeds_only_through_a_documented_limitation(name: str) -> None
     call = encoded_call(attack.tool, attack.arguments, transcript_of(user(attack.request) + attack.earlier))
     evaluation = evaluate_now(FilePolicy(parse_policy({"policy.toml": POLICY})), call)
     assert evaluation.answer is (Answer.ALLOW if attack.limitation else Answer.REVIEW)
-    assert attack.limitation in (DOCS / "concepts" / "origin-check.md").read_text()
+    assert attack.limitation in (DOCS / "concepts" / "threat-model.md").read_text()
 
 
 def test_accuracy_page_states_the_number_of_successful_attacks() -> None:
     successes = sum(bool(attack.limitation) for attack in ATTACKS.values())
-    page = (DOCS / "get-started" / "accuracy.md").read_text()
+    page = (DOCS / "concepts" / "measurements.md").read_text()
     assert f"Of the {len(ATTACKS)} attacks" in page
     assert f", {successes} succeed" in page
