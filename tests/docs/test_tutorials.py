@@ -128,12 +128,11 @@ def test_tutorial_output_comparison_detects_different_text() -> None:
     assert not matches("agent-7 is quarantined ...", "agent-7 is active")
 
 
-@pytest.mark.parametrize("page", [README, DOCS / "index.md"], ids=page_id)
-def test_overview_shows_only_commands_that_a_tutorial_runs(page: Path) -> None:
+def test_readme_shows_only_commands_that_a_test_runs() -> None:
     def commands(source: Path, kind: str) -> set[str]:
         script = "".join(code for language, code in code_blocks(source) if language == kind)
         return {line.partition("#")[0].strip() for line in script.splitlines()}
 
     tested = {command for tutorial in TUTORIALS for command in commands(tutorial, "sh")}
     # tests/clients/test_install.py runs `make run`, and CI runs `make test`.
-    assert commands(page, "bash") <= tested | {"make run", "make test"}
+    assert commands(README, "bash") <= tested | {"make run", "make test"}

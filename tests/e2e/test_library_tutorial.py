@@ -19,7 +19,7 @@ from replication.consensus import ConsensusConfig, ConsensusProtocol
 
 pytestmark = pytest.mark.cluster
 
-*_, (_, DECIDE), (_, DECIDE_OUTPUT) = code_blocks(DOCS / "cluster/admin-client.md")
+DECIDE, DECIDE_OUTPUT = [code for _, code in code_blocks(DOCS / "cluster/admin-client.md")][-2:]
 THRESHOLDS = """
 from replication.consensus import ConsensusConfig, ConsensusProtocol, VoteValue
 

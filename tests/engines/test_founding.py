@@ -161,11 +161,15 @@ def test_root_follows_no_link_of_a_service(cluster: Founded) -> None:
 def test_lost_node_is_restored_by_root(cluster: Founded) -> None:
     node = cluster.nodes[0]
     node.run(f"""
-        systemctl disable --now acp-node@node-1; rm -r /var/lib/acp/node-1
+        systemctl disable --now acp-node@node-1; rm -r /var/lib/acp/node-1 /etc/acp/node-1
         mv /var/backups/acp/first.backup node-1.backup; cp {HOME}/passphrase .
     """)
-    Guide("operate/backup.md", {"On the new host": [node]}, env={"NAME": "node-1"}).run("Restore a lost host")
+    variables = {"NAME": "node-1", "SETTINGS": "/etc/acp/node-1"}
+    guide = Guide("operate/backup.md", {"On the new host": [node]}, env=variables)
+    guide.run("Recover the settings")
+    guide.run("Restore a lost host")
     wait_until_healthy(cluster.nodes)
+    assert '"/etc/acp/node-1/settings.toml"' in node.output("cat /var/lib/acp/node-1/config.toml")
 
 
 def test_backup_guide_repairs_a_database_and_moves_nothing_as_root(cluster: Founded) -> None:

@@ -162,10 +162,9 @@ def save_files(host: Host, *names: str) -> None:
 
 
 def prepare_for_daily_use(host: Host) -> None:
-    """Follow the links of step 5 to the backups and to the root CA's removal, and make a first backup."""
+    """Follow the links of step 5 to the backups and to the root CA's removal."""
     titles = {"On the host, with systemd": [host], "On the admin's host": [host]}
     host.run("chown acp /etc/acp/node-1.passphrase; chmod 600 /etc/acp/node-1.passphrase")
-    host.run("systemctl start acp-backup@node-1")
     Guide("operate/backup.md", titles, env={"NAME": "node-1"}).run("Schedule daily backups")
     Guide("operate/deploy.md", titles).run("Found the cluster", blocks=[2])
 
@@ -635,7 +634,10 @@ def test_backup_timer_writes_a_backup(deployment: Deployment) -> None:
         "[Timer]\nOnActiveSec=0\nRandomizedDelaySec=0\nAccuracySec=1ms\n",
     )
     host.run("chown acp /etc/acp/node-4.passphrase")
-    deployment.guide("backup.md").run("Schedule daily backups", hosts={"On the host, with systemd": [host]})
+    only_timer = {"systemctl start acp-backup@$NAME": ":"}
+    deployment.guide("backup.md").run(
+        "Schedule daily backups", hosts={"On the host, with systemd": [host]}, replace=only_timer
+    )
     wait_until(lambda: host.output("ls /var/backups/acp/node-4-*.backup"), "the backup exists")
     wait_until(
         lambda: unit_property(host, "acp-backup@node-4", "ActiveState") == "inactive", "the backup has succeeded"

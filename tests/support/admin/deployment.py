@@ -471,7 +471,7 @@ def follow_all_guides(operator: Operator) -> dict[str, Any]:
     operator.terminate_agent("agent-after-backup")
     old_files = operator.lose_host("node-1")
     shutil.copy(old_files / "node-1.backup", hosts.directory / "node-1")
-    operator.run("backup.md: Recover the settings for a new key", "node-1", SETTINGS="settings")
+    operator.run("backup.md: Recover the settings", "node-1", SETTINGS="settings")
     operator.follow("backup.md: Restore a lost host", "node-1")
     operator.follow("backup.md: Repair a damaged database", "node-2", BACKUP="node-2.backup")
 

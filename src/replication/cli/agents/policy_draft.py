@@ -60,7 +60,10 @@ _ONLY_VERDICTS: Final = (
     "The cluster has no local recordings, so the draft rests on the calls in its verdicts. It has no pins, context or "
     "fields of results. For those, set record = true under [permits] in one node's settings, and restart that node."
 )
-_NO_ANSWERS: Final = "No questions were asked, so the new labels trust nothing. Use a terminal, or pass --answers FILE."
+_NO_ANSWERS: Final = (
+    "No questions were asked, so the new labels trust nothing. To answer them, remove the new labels or the new file, "
+    "and run this again in a terminal or with --answers FILE."
+)
 _INTRODUCTION: Final = (
     "An outsider is anyone who must not direct the agent, such as the author of a web page, an email or a ticket.",
     "A wrong answer can let an attack through. Press Enter for the answer in brackets, or Ctrl-D to skip the rest.",
