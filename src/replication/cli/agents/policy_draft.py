@@ -61,8 +61,8 @@ _ONLY_VERDICTS: Final = (
     "fields of results. For those, set record = true under [permits] in one node's settings, and restart that node."
 )
 _NO_ANSWERS: Final = (
-    "No questions were asked, so the new labels trust nothing. To answer them, remove the new labels or the new file, "
-    "and run this again in a terminal or with --answers FILE."
+    "No questions were asked, so the new labels trust nothing. To answer them, delete the file if this command "
+    "created it, or else remove the new labels. Then run this again in a terminal or with --answers FILE."
 )
 _INTRODUCTION: Final = (
     "An outsider is anyone who must not direct the agent, such as the author of a web page, an email or a ticket.",
