@@ -41,5 +41,6 @@ def _metrics_table(descriptions: Iterable[Any]) -> str:
     rows = []
     for metric in sorted(descriptions, key=lambda metric: metric.name):
         labels = ", ".join(f"`{label}`" for label in metric.labels)
-        rows.append((f"`{metric.name}`", str(metric.type), labels, required(metric.help, metric.name)))
-    return table(("Metric", "Type", "Labels", "Description"), rows)
+        kind = str(metric.type).capitalize() + (f", by {labels}" if labels else "")
+        rows.append((f"`{metric.name}`", f"*{kind}.* {required(metric.help, metric.name)}"))
+    return table(("Metric", "Description"), rows)
