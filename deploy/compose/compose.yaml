@@ -7,7 +7,7 @@ name: agent-consensus
 
 # A service waits for its token and for the issuer by itself, because the issuer may be on another host.
 x-container: &container
-  image: ${ACP_IMAGE:-agent-consensus:0.4.0}
+  image: ${ACP_IMAGE:-agent-consensus:0.5.0}
   pull_policy: never
   # A voter has the same address for every host and container, and the host's firewall applies to its port.
   network_mode: host

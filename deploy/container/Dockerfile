@@ -54,5 +54,5 @@ CMD ["acp", "--help"]
 ARG REVISION=""
 LABEL org.opencontainers.image.title="Agent Consensus" \
     org.opencontainers.image.description="Byzantine fault-tolerant approvals and a kill switch for AI agents" \
-    org.opencontainers.image.version="0.4.0" \
+    org.opencontainers.image.version="0.5.0" \
     org.opencontainers.image.revision="${REVISION}"

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = ["AgentStatus", "Gate", "GateResult", "PendingCall", "Permit", "PermitClient", "__version__", "protect"]
 
-__version__: Final = "0.4.0"
+__version__: Final = "0.5.0"
 
 _MODULES: Final = {
     "AgentStatus": "results",

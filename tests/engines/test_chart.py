@@ -172,7 +172,7 @@ def release(kubernetes: Kubernetes, checkout: str, namespace: Callable[..., str]
         installed.follow("Build the image")
         installed.follow("Install a trial cluster", blocks=[0], replace={"--wait": "--wait --values initial.json"})
         yield installed
-    workstation.run(f"docker rmi {registry}/agent-consensus:0.4.0 {registry}/agent-consensus:next", check=False)
+    workstation.run(f"docker rmi {registry}/agent-consensus:0.5.0 {registry}/agent-consensus:next", check=False)
 
 
 @pytest.fixture(scope="module")
@@ -382,7 +382,7 @@ def test_root_ca_leaves_kubernetes_and_returns_to_replace_intermediate(release: 
 
 
 def test_rolling_upgrade_to_new_image_refuses_no_permit(release: Release, probe: PermitProbe) -> None:
-    release.run("docker tag $REGISTRY/agent-consensus:{0.4.0,next}; docker push $REGISTRY/agent-consensus:next")
+    release.run("docker tag $REGISTRY/agent-consensus:{0.5.0,next}; docker push $REGISTRY/agent-consensus:next")
     with no_refusals(probe):
         release.follow("Upgrade", env={"VERSION": "next"})
     pods = release.json("kubectl get pods --selector statefulset.kubernetes.io/pod-name --output json")["items"]

@@ -35,7 +35,7 @@ spec:
       initContainers:
         # Generates this pod's key, and gets a TLS certificate for it.
         - name: join
-          image: agent-consensus:0.4.0
+          image: agent-consensus:0.5.0
           command:
             - acp
             - join
@@ -56,7 +56,7 @@ spec:
         # A native sidecar: it starts before the agent, and stops after it.
         - name: sidecar
           restartPolicy: Always
-          image: agent-consensus:0.4.0
+          image: agent-consensus:0.5.0
           command:
             - acp
             - sidecar
@@ -80,7 +80,7 @@ spec:
       containers:
         - name: agent
           # Use your agent's image, with the package agent-consensus installed.
-          image: agent-consensus:0.4.0
+          image: agent-consensus:0.5.0
           # The supervisor stops the agent on a hold, and refuses to start it again until the hold ends.
           command: [acp, supervise, --agent=support-bot, --dir=/status, --]
           args: [python, /app/agent.py]

@@ -50,7 +50,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       initContainers:
         - name: join
-          image: agent-consensus:0.4.0
+          image: agent-consensus:0.5.0
           command: [acp, join, --wait, --role=executor, --token-file=/join/token, --dir=/var/lib/acp/executor]
           securityContext: &restricted
             allowPrivilegeEscalation: false
@@ -64,7 +64,7 @@ spec:
             - {name: token, mountPath: /join, readOnly: true}
       containers:
         - name: executor
-          image: agent-consensus:0.4.0
+          image: agent-consensus:0.5.0
           command:
             - acp
             - service

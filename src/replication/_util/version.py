@@ -6,7 +6,7 @@ import shlex
 import sys
 from typing import Final
 
-VERSION: Final = "0.4.0"
+VERSION: Final = "0.5.0"
 
 
 def require_client() -> None:

@@ -27,7 +27,7 @@ REJECTED: list[tuple[Manifest, str]] = [
     ({}, "mode"),
     ({"mode": "production"}, "mode"),
     ({**TRIAL, "replicas": 7}, "replicas"),
-    ({**TRIAL, "image": {"repository": "example.com/acp:0.4.0"}}, "repository"),
+    ({**TRIAL, "image": {"repository": "example.com/acp:0.5.0"}}, "repository"),
     ({**TRIAL, "image": {"tag": "1", "digest": f"sha256:{'0' * 64}"}}, "image.tag"),
     ({**TRIAL, "podLabels": {"app.kubernetes.io/component": "x"}}, "podLabels"),
     ({**TRIAL, "voter": {"address": "a:1"}}, "voter.address"),
