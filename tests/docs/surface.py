@@ -2,11 +2,12 @@
 
 The interfaces are counted in the generated references, which a test keeps up to date. The harness and generated code
 are not counted. To measure another checkout, run this file with the Python of that checkout's development environment,
-and pass the checkout's directory.
+and pass the checkout's directory. `make lint` passes `--check`, which fails if the product has outgrown its limit.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import re
 import sys
@@ -18,21 +19,21 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-BASELINE_COMMIT = "6a7f2d74"
+BASELINE_COMMIT = "c2212a20"
 BASELINE = {
-    "Statements": 50065,
-    "Modules": 574,
-    "Commands": 78,
-    "Options": 720,
-    "Configuration keys": 137,
-    "RPCs": 42,
+    "Statements": 52017,
+    "Modules": 625,
+    "Commands": 72,
+    "Options": 693,
+    "Configuration keys": 144,
+    "RPCs": 41,
     "Error codes": 140,
-    "Metrics": 67,
+    "Metrics": 66,
     "Runtime packages": 46,
-    "Runtime packages of the client": 4,
-    "Words outside the reference": 57174,
+    "Runtime packages of the client": 3,
+    "Words outside the reference": 62369,
 }
-"""The output of this program for `BASELINE_COMMIT`, which is release 0.3.0."""
+"""The output of this program for `BASELINE_COMMIT`, which is release 0.4.0."""
 
 
 def count_statements(source: str) -> int:
@@ -82,9 +83,31 @@ def count_commands(page: str) -> int:
 
 def count_options(page: str) -> int:
     """Count the options in the CLI reference. An option counts once for each command that has it."""
-    own = sum(cell.startswith("`-") for cell in _first_cells(page, "Argument or option"))
+    own = sum(cell.startswith(("`-", "<code>-")) for cell in _first_cells(page, "Argument or option"))
     connection = _first_cells(page.partition("\n### Connection options\n")[2].partition("\n#")[0], "Option")
     return own + page.count("(#common-options)") + page.count("(#connection-options)") * len(connection)
+
+
+def read_modules(root: Path) -> list[str]:
+    """Return the source of each handwritten module of the product."""
+    return [
+        path.read_text(encoding="utf-8")
+        for package in ("agent_consensus", "replication")
+        for path in (root / "src" / package).rglob("*.py")
+        if "_pb2" not in path.name and "build" not in path.relative_to(root).parts
+    ]
+
+
+def check_size(root: Path) -> None:
+    """Exit with an error if the product has more statements than `pyproject.toml` allows."""
+    limit = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["surface"]["max-statements"]
+    count = sum(map(count_statements, read_modules(root)))
+    if count > limit:
+        sys.exit(
+            f"size: the product has {count:,} statements, but max-statements in pyproject.toml is {limit:,}. "
+            "Remove code, or agree with the maintainers on a higher limit."
+        )
+    print(f"size: {count:,} of at most {limit:,} statements")
 
 
 def measure(root: Path) -> dict[str, int]:
@@ -93,17 +116,11 @@ def measure(root: Path) -> dict[str, int]:
     def reference(name: str) -> str:
         return (root / "deploy/docs/reference" / name).read_text(encoding="utf-8")
 
-    modules = [
-        path
-        for package in ("agent_consensus", "replication")
-        for path in (root / "src" / package).rglob("*.py")
-        if "_pb2" not in path.name and "build" not in path.relative_to(root).parts
-    ]
     cli = reference("cli.md").partition("\n## acp-harness\n")[0]
     pages = [page for page in (root / "deploy/docs").rglob("*.md") if page.parent.name != "reference"]
     return {
-        "Statements": sum(count_statements(path.read_text(encoding="utf-8")) for path in modules),
-        "Modules": len(modules),
+        "Statements": sum(map(count_statements, read_modules(root))),
+        "Modules": len(read_modules(root)),
         "Commands": count_commands(cli),
         "Options": count_options(cli),
         "Configuration keys": len(_first_cells(reference("configuration.md"), "Key")),
@@ -116,13 +133,21 @@ def measure(root: Path) -> dict[str, int]:
     }
 
 
-def main() -> None:
+def print_table(root: Path) -> None:
     """Print the figures beside the baseline, as a Markdown table."""
-    root = Path(sys.argv[1]) if len(sys.argv) > 1 else Path(__file__).parents[2]
     print(f"| {'':30} | {BASELINE_COMMIT} | {'Now':>8} | {'Change':>8} |")
     print(f"|{'-' * 32}|{'---------:|' * 3}")
     for name, count in measure(root).items():
         print(f"| {name:30} | {BASELINE[name]:8,} | {count:8,} | {count - BASELINE[name]:+8,} |")
+
+
+def main() -> None:
+    """Print the table, or check the size."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="Only compare the statements with their limit.")
+    parser.add_argument("root", nargs="?", type=Path, default=Path(__file__).parents[2], help="A checkout.")
+    arguments = parser.parse_args()
+    (check_size if arguments.check else print_table)(arguments.root)
 
 
 if __name__ == "__main__":

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 from tests.docs.pages import ROOT
 from tests.docs.reference.cli import programs
-from tests.docs.surface import BASELINE, count_statements, measure
+from tests.docs.surface import BASELINE, check_size, count_statements, measure
 
 from replication.cli.common.main import COMMANDS
 from replication.v1 import audit_pb2, cluster_pb2, permit_pb2, voting_pb2
@@ -22,8 +24,7 @@ def test_surface_counts_in_references_match_the_code() -> None:
         commands += getattr(command, "commands", {}).values()
     options = [option for command in commands for option in command.params if option.param_type_name == "option"]
     visible = [option for option in options if not option.hidden and "completion" not in option.name]
-    # Like the baseline, the count misses an option with a pipe in its value, because that cell is written as HTML.
-    assert figures["Options"] == sum("|" not in (option.metavar or "") for option in visible)
+    assert figures["Options"] == len(visible)
     modules = (voting_pb2, audit_pb2, permit_pb2, cluster_pb2)
     services = [service for module in modules for service in module.DESCRIPTOR.services_by_name.values()]
     assert figures["RPCs"] == sum(len(service.methods) for service in services)
@@ -31,3 +32,14 @@ def test_surface_counts_in_references_match_the_code() -> None:
 
 def test_statement_count_ignores_imports_docstrings_and_formatting() -> None:
     assert count_statements('"""Text."""\nimport os\ndef f():\n    """Text."""\n    a = (\n1); return a') == 3
+
+
+def test_size_check_fails_only_above_the_limit(tmp_path: Path) -> None:
+    (tmp_path / "pyproject.toml").write_text("tool.surface.max-statements = 2")
+    for package in ("agent_consensus", "replication", "acp_harness"):
+        (tmp_path / "src" / package).mkdir(parents=True)
+        (tmp_path / "src" / package / "first.py").write_text("a = 1")
+    check_size(tmp_path)
+    (tmp_path / "src/replication/second.py").write_text("b = 2")
+    with pytest.raises(SystemExit, match="has 3 statements"):
+        check_size(tmp_path)
