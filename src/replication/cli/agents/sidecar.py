@@ -106,7 +106,7 @@ def sidecar(
     Examples:
         acp sidecar --dir cluster --listen 127.0.0.1:8090
         acp sidecar --dir cluster --listen unix:agent-7.sock --agent agent-7
-        acp sidecar --follow https://status.example.com/acp --gate-dir /var/lib/acp-gate --genesis genesis.json
+        acp sidecar --follow https://status.example.com --gate-dir gate --genesis genesis.json --epoch N:DIGEST
     """
     listeners = parse_listeners(listen, agent or [], forward_auth)
     if gate_only and not listeners:
