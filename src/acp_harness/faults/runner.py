@@ -34,6 +34,7 @@ from typing import Any, Final
 
 from msgspec import structs
 
+from acp_harness.bench import percentile
 from acp_harness.faults import recovery, restore
 from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
 from acp_harness.faults.checks import RunData, run_checks
@@ -193,13 +194,16 @@ async def _run_and_check(
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} distinct calls")
+    checks = []
     if inputs.has_function:
         votes = run_data.longest.votes_on_samples
-        progress(f"  the voter function cast {len(votes)} votes, {sum(vote.late for vote in votes)} of them late")
+        detail = f"{len(votes)} votes, {sum(vote.late for vote in votes)} of them late"
+        progress(f"  the voter function cast {detail}")
+        status = Status.PASSED if votes else Status.NOT_RUN
+        checks.append(CheckResult("voter-function", "The audit log has votes of the voter function.", status, detail))
     progress("running checks", transient=True)
     # The only voter has no peer to agree with.
     omitted = "agreement" if any(isinstance(fault, RestoreVoter) for fault in plan.scenario.faults) else ""
-    checks = []
     for prefix, part in (("", run_data), ("successor ", successor), ("restored ", restored)):
         results = await asyncio.to_thread(run_checks, part) if part else []
         checks += [structs.replace(check, name=prefix + check.name) for check in results if check.name != omitted]
@@ -218,7 +222,7 @@ def _clean_up(directory: Path, keep: bool) -> None:
 
 
 def _compute_metrics(run_data: RunData, samples: Sequence[Sample], cluster: ClusterUnderTest) -> dict[str, Any]:
-    latencies = sorted(item.latency_ms for item in run_data.successful("propose") if item.latency_ms is not None)
+    latencies = [item.latency_ms for item in run_data.successful("propose") if item.latency_ms is not None]
     times = decision_times(run_data.operations)
     healed_ms = run_data.healed_ms
     recovered = [time - healed_ms for time in times if time >= healed_ms]
@@ -227,8 +231,8 @@ def _compute_metrics(run_data: RunData, samples: Sequence[Sample], cluster: Clus
         "outcomes": Counter(item.outcome for item in run_data.operations),
         "calls": sum(bool(call.steps) for call in run_data.calls),
         "decisions": len(times),
-        "latency_p50_ms": _percentile(latencies, 0.50),
-        "latency_p99_ms": _percentile(latencies, 0.99),
+        "latency_p50_ms": percentile(latencies, 0.50),
+        "latency_p99_ms": percentile(latencies, 0.99),
         "healed_ms": healed_ms,
         "first_decision_after_healing_ms": round(recovered[0]) if recovered else None,
         "convergence_after_healing_ms": None if run_data.end_ms is None else round(run_data.end_ms - healed_ms),
@@ -243,8 +247,3 @@ def _compute_metrics(run_data: RunData, samples: Sequence[Sample], cluster: Clus
         "python": platform.python_version(),
         "system": platform.platform(),
     }
-
-
-def _percentile(ordered: Sequence[float], fraction: float) -> float | None:
-    """Return the nearest-rank percentile of a sorted list, or None if the list is empty."""
-    return round(ordered[min(int(len(ordered) * fraction), len(ordered) - 1)], 3) if ordered else None

@@ -209,6 +209,12 @@ def test_supplied_voter_that_is_slow_and_never_approves_votes_without_failing_th
     assert {(vote.value, vote.reason) for vote in export.votes_on_samples} == {("reject", "never")}
 
 
+def test_supplied_voter_that_only_crashes_is_not_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "my_voter.py").write_text("def vote(proposal):\n    return proposal.evidence['missing']\n")
+    _, run = run_scenario(capsys, "coordinator-killed", "--policy", tmp_path / "my_voter.py")
+    assert (run["status"], run["reasons"]) == ("not run", ["check voter-function had no data to examine"])
+
+
 @pytest.mark.parametrize(
     ("rule", "exceeded", "bug"),
     [
