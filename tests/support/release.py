@@ -46,6 +46,16 @@ limit = { max = 1000, sum = "args.amount", window = "366d" }
 review = true
 """
 
+LATE_VOTER = """
+import os
+import time
+
+def vote(proposal):
+    while not os.path.exists({marker!r}):
+        time.sleep(0.1)
+    return ("reject", "too late") if proposal.target == "crew-7" else None
+"""
+
 
 def acp(cluster: Cluster, *arguments: str) -> None:
     result = cluster.acp(*arguments)
@@ -112,12 +122,18 @@ def record_node(directory: Path, scratch: Path) -> None:
             save_compressed(file, directory)
 
 
-def decide_before_checkpoint(cluster: Cluster) -> None:
-    """Commit one of each kind of decision, because the state of a checkpoint sums them all up."""
+def decide_before_checkpoint(cluster: Cluster, scratch: Path) -> None:
+    """Commit one of each kind of decision and a late vote, because the state of a checkpoint sums them all up."""
+    marker = scratch / "decided"
+    (scratch / "late_voter.py").write_text(LATE_VOTER.format(marker=str(marker)), encoding="utf-8")
+    acp(cluster, "policy", "reload", "--policy", str(scratch / "late_voter.py"), "--node", "node-5")
     acp(cluster, "propose", "quarantine", "crew-7", "--evidence", '{"score": 0.97}')
     cluster.settle()
     acp(cluster, "vote", "prop-0001", "reject", "--node", "node-1", "--yes")
     approve(cluster, 1, *cluster.ids[1:4])
+    marker.touch()
+    with cluster.client() as client:
+        until(lambda: any(item.vote.late for item in client.history("node-5")), "the late vote is in the audit log")
     cluster.approve_command("voters", "remove", "node-5")
     cluster.stop("node-5")
     cluster.start_gate()
@@ -144,7 +160,7 @@ def record_history(directory: Path, scratch: Path) -> None:
         for obstacle in obstacles:
             obstacle.touch()
         cluster.start()
-        decide_before_checkpoint(cluster)
+        decide_before_checkpoint(cluster, scratch)
         proposals = count(1)
         fill_until(cluster, lambda: next(proposals) == 70)
         cluster.settle(4)
