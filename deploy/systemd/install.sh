@@ -28,7 +28,8 @@ Set PYTHON to use another interpreter than python3.
 END
 }
 
-say() { printf '%s\n' "$*" >&2; }
+# A message can contain a path that a service has named, which must not send control sequences to root's terminal.
+say() { printf '%s\n' "$*" | tr -d '\000-\011\013-\037\177' >&2; }
 fail() { say "error: $*"; exit 1; }
 
 check_host() {
@@ -44,7 +45,7 @@ check_host() {
     [ -L "$CURRENT" ] || [ ! -e "$CURRENT" ] ||
         fail "$CURRENT was not created by this script. Stop the services, move $CURRENT away, and run the script again."
     for file in /var/lib/acp/*/genesis.json /var/lib/acp-*/*/genesis.json /etc/acp/genesis.json; do
-        ! grep -qsE '^    "protocol_version": 1,?$' "$file" ||
+        ! grep -qsE --devices=skip '^    "protocol_version": 1,?$' "$file" ||
             fail "$file belongs to a cluster of release 0.3.0 or earlier, which this release cannot run." \
                 "Nothing was changed. See deploy/docs/operate/upgrade.md."
     done
@@ -120,10 +121,12 @@ outdated_units() {
         done
 }
 
-# Succeeds if the cluster could lose one more voter, as seen by the node of a unit. setsid detaches root's terminal.
+# Succeeds if the cluster could lose one more voter, as seen by the node of a unit. The node's user gets neither
+# root's terminal nor its variables.
 has_spare_voter() {
     name=${1#acp-node@}
-    setsid --wait runuser -u acp -- "$CURRENT/bin/acp" status --json --node-dir "/var/lib/acp/${name%.service}" \
+    env -i PATH="$PATH" setsid --wait runuser -u acp -- \
+        "$CURRENT/bin/acp" status --json --node-dir "/var/lib/acp/${name%.service}" \
         </dev/null 2>/dev/null | grep -q '"spare_faults": *[1-9]'
 }
 

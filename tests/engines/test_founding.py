@@ -149,6 +149,17 @@ def test_code_of_a_compromised_node_gets_neither_terminal_nor_variables(cluster:
         node.run(f"cp -p /root/config.toml {config}; rm -rf /var/lib/acp/spy*")
 
 
+def test_root_runs_no_policy_of_a_node_as_root(cluster: Founded) -> None:
+    node = cluster.nodes[3]
+    node.write("/var/lib/acp/planted/planted.py", "open('/root/planted', 'w')\ndef vote(proposal): pass\n")
+    try:
+        refused = node.run("acp policy test /var/lib/acp/planted/planted.py", check=False)
+        assert (refused.code, "root does not run" in refused.stderr) == (ExitCode.OPERATOR, True)
+        assert not node.succeeds("test -e /root/planted")
+    finally:
+        node.run("rm -rf /var/lib/acp/planted")
+
+
 def test_root_follows_no_link_of_a_service(cluster: Founded) -> None:
     node = cluster.nodes[3]
     node.write("/root/marker", '{"secret": 1}', 0o600)

@@ -219,12 +219,28 @@ def test_restore_on_a_host_without_the_voter_file_uses_the_copy(
     assert (copy / voter.name).read_text() == "def vote(proposal): pass"
 
 
-def test_restore_settings_keeps_the_policy_token_of_release_0_4_private(setup: BackupSetup, tmp_path: Path) -> None:
+def with_file(setup: BackupSetup, name: str, text: str) -> Path:
+    """Return a copy of the backup with one more file, as anyone with the passphrase can make it."""
     head, sealed, _ = setup.file.read_bytes().split(b"\n", 2)
-    texts = json.loads(private_files.unseal(base64.b64decode(sealed), PASSPHRASE, head))
-    texts["restored-settings/policy.token"] = "secret"
-    old = setup.edited(sealed=base64.b64encode(seal(json.dumps(texts).encode(), PASSPHRASE, head)))
-    restore_settings(old, tmp_path, lambda: PASSPHRASE)
+    texts = json.loads(private_files.unseal(base64.b64decode(sealed), PASSPHRASE, head)) | {name: text}
+    return setup.edited(sealed=base64.b64encode(seal(json.dumps(texts).encode(), PASSPHRASE, head)))
+
+
+@pytest.mark.parametrize("function", [restore, restore_settings])
+@pytest.mark.parametrize(
+    "name", ["../marker", "{}/marker", "restored-settings/../marker", "restored-settings/{}/marker"]
+)
+def test_restore_of_a_file_name_that_leaves_the_directory_writes_nothing(
+    setup: BackupSetup, tmp_path: Path, function: Callable[..., object], name: str
+) -> None:
+    (parent := tmp_path / "parent").mkdir()
+    with pytest.raises(BackupError, match="was forged"):
+        function(with_file(setup, name.format(parent), "marker"), parent / "restored", lambda: PASSPHRASE)
+    assert list(parent.iterdir()) == []
+
+
+def test_restore_settings_keeps_the_policy_token_of_release_0_4_private(setup: BackupSetup, tmp_path: Path) -> None:
+    restore_settings(with_file(setup, "restored-settings/policy.token", "secret"), tmp_path, lambda: PASSPHRASE)
     token = tmp_path / "policy.token"
     assert (token.read_text(), token.stat().st_mode & 0o077) == ("secret", 0)
 

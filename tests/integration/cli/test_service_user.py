@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pwd
+import stat
 import subprocess
 import sys
 from collections.abc import Callable
@@ -13,13 +14,18 @@ from typing import Any, NoReturn
 
 import pytest
 
+from replication._util.host import systemd
 from replication.admin.hosts import host_services
 from replication.cli.common import host_service, service_user
 from replication.cli.common.main import ExitCode, main
+from replication.policy.errors import PolicyError
+from replication.policy.file.loading import parse_policy
+from replication.policy.file.policy import FilePolicy
 
 NODE = ("acp", "/var/lib/acp/node-1")
 CONSOLE = ("acp-console", "/var/lib/acp-console/viewer")
 SIDECAR = ("acp-sidecar", "/var/lib/acp-sidecar/enforcer")
+ISSUER = ("acp-issuer", "/var/lib/acp-issuer/issuer")
 ALL_UNITS = "acp-node@node-1 acp-console acp-sidecar"
 USER = pwd.getpwuid(os.geteuid()).pw_name
 
@@ -56,6 +62,7 @@ def enable(units: str) -> None:
         (ALL_UNITS, "sidecar token agent-7", SIDECAR),
         (ALL_UNITS, f"doctor --dir {CONSOLE[1]}", CONSOLE),
         (ALL_UNITS, f"admin certs revoke {NODE[1]} name:alice", NODE),
+        ("", f"admin certs trust {ISSUER[1]} ca.crt", ISSUER),
         ("acp-console acp-sidecar", "status", CONSOLE),
         ("acp-sidecar", "doctor", SIDECAR),
         ("", "service notify --config notify.toml --test", ("acp-notify", "/var/lib/acp-notify/viewer")),
@@ -153,26 +160,50 @@ def test_root_replaces_a_link_that_appears_at_the_destination(tmp_path: Path, mo
     assert [(tmp_path / name).read_text() for name in ("marker", "out")] == ["marker", "export"]
 
 
-@pytest.mark.parametrize(
-    ("relation", "mode", "is_left"),
-    [
-        ("owner", 0o700, True),
-        ("group", 0o770, True),
-        ("other", 0o707, True),
-        ("group", 0o750, False),
-        ("other", 0o770, False),
-        ("other", 0o1777, False),
-    ],
-)
-def test_root_leaves_a_path_that_a_service_can_redirect_to_that_service(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, relation: str, mode: int, is_left: bool
+@pytest.mark.parametrize(("mode", "is_left"), [(0o707, True), (0o1777, False), (0o755, False)])
+def test_root_leaves_a_path_that_others_can_redirect_to_the_service(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_left: bool
 ) -> None:
-    uid, gid = os.geteuid() if relation == "owner" else 54321, os.getegid() if relation == "group" else 54321
-    monkeypatch.setattr(pwd, "getpwall", lambda: [pwd.struct_passwd(("acp", "", uid, gid, "", "", ""))])
     tmp_path.chmod(mode)
     (file := tmp_path / "file").touch()
     assert continue_as(monkeypatch, lambda file: file.write_text("in place"), file=file) == 0
     assert bool(file.read_text()) == is_left
+
+
+@pytest.mark.parametrize(
+    ("owner", "group", "mode", "expected"),
+    [
+        (0, 0, 0o775, False),
+        (1000, 1000, 0o775, False),
+        (1001, 1001, 0o700, True),
+        (0, 1001, 0o770, True),
+        (0, 1001, 0o750, False),
+        (1000, 1000, 0o707, True),
+    ],
+)
+def test_directory_is_trusted_only_if_root_or_the_caller_of_sudo_controls_it(
+    monkeypatch: pytest.MonkeyPatch, owner: int, group: int, mode: int, expected: bool
+) -> None:
+    monkeypatch.setenv("SUDO_UID", "1000")
+    monkeypatch.setenv("SUDO_GID", "1000")
+    status = os.stat_result((stat.S_IFDIR | mode, 0, 0, 1, owner, group, 0, 0, 0, 0))
+    assert service_user._others_can_change(status) == expected
+
+
+@pytest.mark.parametrize(
+    "table",
+    ['[voter]\nentry = "planted:run"', '[[check]]\nname = "mine"\nentry = "planted:run"'],
+    ids=["voter", "check"],
+)
+def test_root_of_an_installed_host_imports_no_module_of_a_policy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
+) -> None:
+    (tmp_path / "planted.py").write_text(f"open({str(tmp_path / 'marker')!r}, 'w').close()\nrun = print")
+    monkeypatch.setattr(systemd, "TMPFILES", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    with pytest.raises(PolicyError, match="root does not run"):
+        FilePolicy(parse_policy({str(tmp_path / "policy.toml"): table}))
+    assert not (tmp_path / "marker").exists()
 
 
 BECOME = """
@@ -186,7 +217,8 @@ keyring = keyctl(1, None)  # Join a session keyring, as a login does.
 if os.fork() == 0:
     become("nobody")
     assert keyring < 0 or keyctl(0, ctypes.c_long(-3), 0) != keyring, "root's session keyring is still attached"
-    spy = "for fd in 0 1 2; do test -t $fd && exit 1; done; (true </dev/tty) && exit 2; exit ${SECRET:-0}"
+    spy = "for fd in 0 1 2; do test -t $fd && exit 1; done; (true </dev/tty) && exit 2; "
+    spy += "grep -q 'NoNewPrivs:.1' /proc/self/status || exit 5; exit ${SECRET:-0}"
     os._exit(subprocess.call(["sh", "-c", spy]) or 4 * (not (sys.stdin.isatty() and sys.stderr.isatty())))
 sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """

@@ -11,6 +11,9 @@ O_PATH: Final[int] = getattr(os, "O_PATH", 0o10000000)
 PR_SET_PDEATHSIG: Final = 1
 """The option of prctl(2) that sends a process a signal when its parent ends."""
 
+PR_SET_NO_NEW_PRIVS: Final = 38
+"""The option of prctl(2) after which set-user-ID programs, such as sudo, give a process no privileges."""
+
 SYS_KEYCTL: Final = {"x86_64": 250, "i686": 288, "armv7l": 311, "ppc64le": 271, "s390x": 280}.get(
     os.uname().machine, 219
 )

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.host.linux import KEYCTL_JOIN_SESSION_KEYRING, SYS_KEYCTL
+from replication._util.host.linux import KEYCTL_JOIN_SESSION_KEYRING, PR_SET_NO_NEW_PRIVS, SYS_KEYCTL
 from replication.errors import OperatorError
 
 _KEPT_VARIABLE: Final = re.compile(
@@ -42,6 +42,7 @@ def become(user: str, directory: Path = Path("/")) -> None:
     _hide_terminal()
     # Root creates the empty keyring, because the new user could make the call fail by filling its own key quota.
     ctypes.CDLL(None).syscall(SYS_KEYCTL, KEYCTL_JOIN_SESSION_KEYRING, None)
+    ctypes.CDLL(None).prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)  # The units set this too.
     os.chdir(directory)
     os.umask(0o077)
     os.setgroups([])

@@ -408,6 +408,13 @@ def _decrypt_files(
             "voter with a new key. Nothing was changed."
         )
     files: dict[str, str] = json.loads(unseal(base64.b64decode(encrypted), passphrase(), line))
+    # The node knows the passphrase of its scheduled backups, so a compromised node can choose these names.
+    for name in files:
+        if not {"", ".", ".."}.isdisjoint(name.split("/")):
+            raise BackupError(
+                f"{file} was forged, because it has a file named {name!r:.100}, which could lead out of the "
+                "restored directory. Use a backup that its host could not change. Nothing was changed."
+            )
     return files
 
 

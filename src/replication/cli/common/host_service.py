@@ -35,7 +35,7 @@ class RunAsService(Exception):  # noqa: N818  # It is no error.
 def switch_to_owner(directory: Path) -> None:
     """Raise `RunAsService` if root has named a directory of an installed service, which only its user may touch."""
     path = Path(os.path.abspath(directory))  # noqa: PTH100  # Unlike `resolve`, it follows no link of the service.
-    for user in USERS:
+    for user in (*USERS, "acp-issuer"):
         if path.is_relative_to(STATE_DIR / user) and TMPFILES.exists() and os.geteuid() == 0:
             raise RunAsService(user, path)
 

@@ -9,7 +9,6 @@ policies and growing files stay where they are, so the service's user needs acce
 from __future__ import annotations
 
 import os
-import pwd
 import shutil
 import stat
 import tempfile
@@ -20,7 +19,6 @@ from typing import Any, Final
 from replication._util.files import atomic_write, resolve_steps
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
-from replication.cli.common.host_service import USERS
 from replication.cli.common.output import note
 from replication.cli.common.signals import exit_code_of, forwarding_signals
 
@@ -49,7 +47,6 @@ class _Scratch:
         self.outputs: dict[Path, Path] = {}
         self.uncopied: list[Path] = []
         self._user = user
-        self._services = [account for account in pwd.getpwall() if account.pw_name in USERS]
 
     def translate(self, name: str, value: Any) -> Any:
         """Return the value of a parameter that has the same meaning in this directory."""
@@ -61,7 +58,7 @@ class _Scratch:
             return value.removesuffix(file) + str(self.translate(name, Path(file))) if is_file else value
         if not isinstance(value, Path):
             return value
-        if name not in (*INPUTS, OUTPUT) or self._is_controlled_by_service(value) or value.is_dir():
+        if name not in (*INPUTS, OUTPUT) or _can_be_redirected(value) or value.is_dir():
             self.uncopied.append(value.absolute())
             return value.absolute()
         copy = self.path / value.name
@@ -76,11 +73,6 @@ class _Scratch:
             shutil.chown(copy, self._user)
         return Path(copy.name)
 
-    def _is_controlled_by_service(self, path: Path) -> bool:
-        """Return whether a service can change a link or a directory on the way, and so redirect root to any file."""
-        steps = [step.lstat() for step in resolve_steps(path) if step.is_symlink() or step.is_dir()]
-        return any(_can_change(service, step) for service in self._services for step in steps)
-
     def deliver(self) -> None:
         """Copy what the command has written to the places that the operator has named."""
         for copy, target in self.outputs.items():
@@ -94,11 +86,17 @@ class _Scratch:
                     note(f"Moved {copy.name} to {target}.")
 
 
-def _can_change(account: pwd.struct_passwd, status: os.stat_result) -> bool:
-    """Return whether a user owns a link or a directory, or can replace other users' entries in the directory."""
-    write_bits = stat.S_IWOTH | (stat.S_IWGRP if status.st_gid == account.pw_gid else 0)
+def _can_be_redirected(path: Path) -> bool:
+    """Return whether another user can change a link or a directory on the way, and so lead root to any file."""
+    return any(_others_can_change(step.lstat()) for step in resolve_steps(path) if step.is_symlink() or step.is_dir())
+
+
+def _others_can_change(status: os.stat_result) -> bool:
+    """Return whether anyone but root and the caller of sudo owns a link or directory, or can replace its entries."""
+    uid, gid = int(os.environ.get("SUDO_UID", os.geteuid())), int(os.environ.get("SUDO_GID", os.getegid()))
+    write_bits = stat.S_IWOTH | (0 if status.st_gid in (0, gid) else stat.S_IWGRP)
     is_shared = stat.S_ISDIR(status.st_mode) and status.st_mode & write_bits and not status.st_mode & stat.S_ISVTX
-    return status.st_uid == account.pw_uid or bool(is_shared)
+    return status.st_uid not in (0, uid) or bool(is_shared)
 
 
 def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -> int:

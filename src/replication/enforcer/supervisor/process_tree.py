@@ -37,7 +37,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
-from replication._util.host.linux import PR_SET_PDEATHSIG
+from replication._util.host.linux import PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG
 from replication.enforcer.supervisor.cgroup import Cgroup
 from replication.errors import CallerError
 
@@ -57,7 +57,6 @@ STOP_SECONDS: Final = 1.0
 """The total time for which a suspension waits for parents to stop before their children. A program can use it up."""
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_PR_SET_NO_NEW_PRIVS: Final = 38
 _CLONE_NEWNS: Final = 0x20000
 _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
@@ -126,7 +125,7 @@ class User:
         os.setgroups(self.groups)
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
-        if _libc.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
+        if _libc.prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0):
             raise OSError(ctypes.get_errno(), "cannot set no_new_privs")
 
 
