@@ -25,6 +25,7 @@ from replication.consensus import ConsensusProtocol
 from replication.consensus.approval import ApprovalRules
 from replication.enforcer.gate.gate import Gate
 from replication.errors import PermitDeniedError, PermitPendingError
+from replication.node.runtime.policy_queue import DEFAULT_CONCURRENCY
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.proposals import STOP_PREFIX
 
@@ -62,6 +63,8 @@ def vote(proposal):
         print(proposal.voter, proposal.target, file=calls)
     if behavior == "slow":
         return dissent_later(proposal) if proposal.voter == "node-4" else proposal.evidence[proposal.voter]
+    if behavior == "stuck":
+        return asyncio.sleep(3600)
     if behavior == "outage" and not os.path.exists(proposal.evidence["restored"]):
         if proposal.voter == "node-1":
             os._exit(3)
@@ -232,6 +235,15 @@ def test_hostile_voter_function_delays_no_stop_no_counted_quarantine_and_no_call
         client.vote(stop.id, "approve", node=node)
     until(lambda: gate.check(stopped).status is AgentStatus.QUARANTINED, "the stop is in force")
     assert callers(cluster, stopped) == callers(cluster, counted) == []
+
+
+def test_client_whose_proposals_hang_the_function_delays_no_other_client(cluster: Cluster, client: Client) -> None:
+    reload(cluster, timeout_seconds=600)
+    with cluster.client("operator") as attacker:
+        for _ in range(DEFAULT_CONCURRENCY + 1):
+            attacker.propose("quarantine", "stuck-agent", node="node-1")
+    proposal = client.propose("quarantine", f"other-{next(_numbers)}", node="node-1")
+    until(lambda: len(callers(cluster, proposal.target)) == 4, "every function has been called")
 
 
 def test_voter_function_that_hangs_delays_no_call_that_approvers_have_approved(

@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from replication.node.runtime.policy_budget import PolicyBudget
-from replication.node.runtime.policy_queue import PolicyQueue
+from replication.node.runtime.policy_queue import MAX_POSTPONED, PolicyQueue
 from replication.policy.engine import ProposalInput
 from replication.policy.result import Answer, Evaluation
 from replication.policy.worker_pipe import Outcome
@@ -68,6 +68,28 @@ def test_obsolete_policy_request_does_not_block_other_results() -> None:
         queue.ask("gone", incident("agent"), "m1")
         while len(results) < 8:
             await asyncio.sleep(0)
+
+    asyncio.run(scenario())
+
+
+def test_busy_policy_keeps_every_open_input_but_few_of_the_ended_ones() -> None:
+    async def scenario() -> None:
+        policy: Any = FakePolicy()
+        results: list[str] = []
+        queue = PolicyQueue[str](
+            [policy],
+            lambda key: not key.startswith("closed"),
+            lambda key, _: results.append(key),
+            can_wait=lambda key: key.startswith("late"),
+        )
+        queue.ask("open", incident("agent"), "m1")
+        for number in range(2 * MAX_POSTPONED):
+            for kind in "closed", "late":
+                queue.ask(f"{kind} {number}", incident("agent"), "m1")
+        assert len(queue._owners) < MAX_POSTPONED
+        await queue.drain()
+        assert results[0] == "open"
+        assert f"late {2 * MAX_POSTPONED - 1}" in results
 
     asyncio.run(scenario())
 

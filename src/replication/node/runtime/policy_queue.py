@@ -3,7 +3,8 @@
 A node has only a few policy processes, and an evaluation can be slow, so in a simple queue one party's flood would
 delay all others. `PolicyQueue` instead serves the *owner* that has used the least policy time. An owner is a proposer
 together with an account. For a permit request, the proposer is the enforcement point, such as a sidecar. The account is
-the part of the agent's name that the agent cannot choose, such as `crew` in `crew/writer`.
+the part of the agent's name that the agent cannot choose, such as `crew` in `crew/writer`. For a proposal, the proposer
+is a voter, and the account is the client that has asked it to propose.
 
 An input therefore waits for about one evaluation of each other account. `PolicyBudget` limits how often an enforcement
 point may cause a long wait.
@@ -198,7 +199,17 @@ class PolicyQueue(Generic[Key]):
         point and one of its agents.
         """
         self._add(_Owner(proposer, account), key, policy_input)
+        if len(self._owners) % MAX_POSTPONED == 0:
+            self._sweep()
         self._wake()
+
+    def _sweep(self) -> None:
+        """Drop or postpone the inputs of ended proposals, which no quota bounds while the policy is busy."""
+        for key, owner in list(self._owners.items()):
+            if not self._is_wanted(key):
+                self._remove(key)
+            elif self._can_wait(key):
+                self._postponed.append((owner, key, self._remove(key)))
 
     def _wake(self) -> None:
         for policy in self._policies:
