@@ -8,7 +8,7 @@ import io
 import json
 from base64 import b64encode
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -20,6 +20,8 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, grow, known_epo
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
 from replication._util.limits import DAY_MS
+from replication.admin.errors import BackupError
+from replication.admin.hosts import backups
 from replication.api.client import AsyncClient
 from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, expand
 from replication.cli.audit.archive_reader import archived_decisions
@@ -296,6 +298,30 @@ def test_checkpoint_approval_by_the_first_key_needs_the_log_or_more_than_f_voter
         with pytest.raises(VerificationError):
             install(voter)
     install("x1")
+
+
+@pytest.mark.parametrize("approver", ["genuine", "first key", "first key in a later block"])
+def test_backup_is_replayed_only_if_its_own_blocks_approved_its_checkpoint(approver: str, tmp_path: Path) -> None:
+    genuine, forger = founded(), founded()
+    for builder in genuine, forger:
+        builder.decide("quarantine", "early")
+    checkpoint = prepare(forger.store)
+    forger.now_ms += 1
+    for _ in range(50 * ("later" in approver)):
+        forger.block()
+    forger.change(checkpoint)
+    archive_all(genuine)
+    grow(genuine)
+    lines = list(backups._stored_lines(genuine.store))
+    if approver != "genuine":
+        lines[0] = encode(next_checkpoint(forger.store))
+    header = backups._BackupHeader(genuine.genesis.raw.decode(), genuine.height, 1, checkpoint.height)
+    file = saved(tmp_path / "backup", b"\n".join([encode(header), b"", *lines, b""]))
+    with (
+        nullcontext() if approver == "genuine" else pytest.raises(BackupError, match="approved its checkpoint"),
+        backups.replayed(file, genuine.genesis, tmp_path / "ledger.db") as store,
+    ):
+        assert store.state.height == genuine.height
 
 
 class NewNode:

@@ -218,6 +218,22 @@ def shrunk_to_one_voter(site: Site) -> list[object]:
     return ["--gate", site.gate]
 
 
+def gate_of_the_first_key(site: Site) -> list[object]:
+    """Grow to four voters and shrink again, and let the first key sign a status list of the time before."""
+    site.keys |= {name: real_key(name) for name in ("x2", "x3")}
+    with site.running() as ledger:
+        for name in "x1", "x2", "x3":
+            ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter(name)))
+            ledger.block(ledger.rejoin(name))
+        for name in "x1", "x2", "x3":
+            ledger.decide("governance", "", by=VOTER, evidence=Remove(name))
+    site.copy()
+    fork = LedgerBuilder(genesis=site.genesis, keys=site.keys)
+    fork.decide("terminate", "payroll", by=VOTER)
+    write_status_list(build_status_list_files(fork), site.root / "forged")
+    return ["--gate", site.gate, "--gate", site.root / "forged"]
+
+
 def later_epoch_in_node_dir(site: Site) -> list[object]:
     with site.running() as ledger:
         ledger.decide("governance", "", by=VOTER, evidence=AddExecutor(ledger.executor("x1")))
@@ -235,6 +251,7 @@ def later_epoch_in_node_dir(site: Site) -> list[object]:
         (foreign_backup, "host data snapshot", ExitCode.OPERATOR),
         (later_epoch_in_gate, "host data snapshot", ExitCode.OPERATOR),
         (shrunk_to_one_voter, "host data snapshot", ExitCode.OPERATOR),
+        (gate_of_the_first_key, "host data snapshot", ExitCode.OPERATOR),
         (later_epoch_in_node_dir, "data snapshot", ExitCode.OPERATOR),
         (lambda site: ["--gate", site.root / "missing"], "host", ExitCode.OPERATOR),
         (lambda site: ["--yes", "--output", site.backup], "host", ExitCode.USAGE),

@@ -95,7 +95,7 @@ from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.blocks import Block
+from replication.protocol.schema.blocks import Block, Header
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis, parse_genesis, require_protocol
 from replication.protocol.schema.signatures import QuorumCertificate
@@ -467,8 +467,7 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
     """
     Store.create(target, genesis, SafetyState(0, secrets.token_hex(32)))
     with contextlib.closing(Store.open(target, genesis)) as store:
-        if header.checkpoint:
-            _install_state(file, stream, store)
+        approval = _install_state(file, stream, store) if header.checkpoint else None
         height = header.height
         application = VotingApplication(store.state)
         replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
@@ -486,6 +485,12 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
                     f"Block {number} of {height} in backup {file} failed verification: {error}"
                 ) from error
             store.write(Write(replica.take_output().committed))
+        # The first voter could otherwise approve a false state, and continue it with the genuine blocks.
+        if approval is not None and not _has_block(store, approval):
+            raise BackupError(
+                f"Backup {file} lacks the block that approved its checkpoint, so its state may be forged. Use another "
+                "backup, or start the node without a database. Nothing was changed."
+            )
         epoch = store.state.epoch
     if stream.read(1):
         raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")
@@ -494,12 +499,19 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
     return epoch
 
 
-def _install_state(file: Path, stream: BinaryIO, store: Store) -> None:
+def _install_state(file: Path, stream: BinaryIO, store: Store) -> Header:
+    """Install the state of a backup's checkpoint, and return the header of the block that claims to approve it."""
     installer = Installer(store, EpochChain(store.genesis), store.chain.head()[0])
     try:
         installer.add(iter(lambda: None if installer.is_complete else stream.readline(MAX_LINE_BYTES), None))
     except VerificationError as error:
         raise BackupError(f"The checkpoint in backup {file} failed verification: {error}") from error
+    return installer.approval
+
+
+def _has_block(store: Store, header: Header) -> bool:
+    is_replayed = store.chain.base.height < header.height <= store.state.height
+    return is_replayed and store.chain.block(header.height)[0].header == header
 
 
 def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:

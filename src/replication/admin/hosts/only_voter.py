@@ -248,7 +248,8 @@ def examine(draft: RestoreDraft, gates: Sequence[Path]) -> OnlyVoter | None:
         gates: Directories with the status list of an agent host.
 
     Raises:
-        BackupError: A source proves a later epoch than the audit log has, or the node's database is damaged.
+        BackupError: A source proves a later epoch than the audit log has or could be forged, or the node's database
+            is damaged.
         RecoveryError: A status list is damaged or foreign, or two sources prove conflicting epochs.
     """
     node_dir = draft.node_dir
@@ -282,4 +283,10 @@ def examine(draft: RestoreDraft, gates: Sequence[Path]) -> OnlyVoter | None:
             f"{known.latest.number} has begun, so a restore would fork the cluster. Nothing was changed. Use a newer "
             f"backup, or create a successor with acp admin recover.{peers if known.latest.n > 1 else ''}"
         )
+    for source in sources:
+        if source.header.height and not known.is_proven(source.header):
+            raise BackupError(
+                f"{source.path} ends in epoch {source.header.epoch}, whose few voters could have forged it, because "
+                "the cluster has grown since. Nothing was changed. Use only newer sources."
+            )
     return OnlyVoter(draft, name, key, log, sorted(sources, key=lambda source: source.rank))

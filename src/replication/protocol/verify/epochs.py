@@ -340,7 +340,7 @@ class EpochChain:
 
     def support(self, header: Header) -> int:
         """Return how many voters would have had to lie to forge a block whose commit certificate is valid."""
-        if header in self.ends:  # An epoch proof names this block, and all later epochs build on that proof.
+        if header in self.ends:  # This verifier has accepted the proof of this block, and a pin covers it.
             return self.latest.n
         signers = 0 if self.is_outgrown(header.epoch) else commit_quorum_size(self.at(header.epoch).n)
         return max(signers, self.confirmed.get(header.hash, 0))
