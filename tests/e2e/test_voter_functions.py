@@ -208,6 +208,15 @@ def test_reload_of_unusable_voter_file_leaves_the_running_voter_in_force(
     until(lambda: "node-1" in callers(cluster, proposal.target), "the previous function votes")
 
 
+def test_client_whose_proposals_hang_the_function_delays_no_other_client(cluster: Cluster, client: Client) -> None:
+    reload(cluster, timeout_seconds=600)
+    with cluster.client("operator") as attacker:
+        for _ in range(DEFAULT_CONCURRENCY + 1):
+            attacker.propose("quarantine", "stuck-agent", node="node-1")
+    proposal = client.propose("quarantine", f"other-{next(_numbers)}", node="node-1")
+    until(lambda: len(callers(cluster, proposal.target)) == 4, "every function has been called")
+
+
 @pytest.mark.parametrize("behavior", ["reject", "hang"])
 def test_hostile_voter_function_delays_no_stop_no_counted_quarantine_and_no_call(
     cluster: Cluster, client: Client, behavior: str
@@ -235,15 +244,6 @@ def test_hostile_voter_function_delays_no_stop_no_counted_quarantine_and_no_call
         client.vote(stop.id, "approve", node=node)
     until(lambda: gate.check(stopped).status is AgentStatus.QUARANTINED, "the stop is in force")
     assert callers(cluster, stopped) == callers(cluster, counted) == []
-
-
-def test_client_whose_proposals_hang_the_function_delays_no_other_client(cluster: Cluster, client: Client) -> None:
-    reload(cluster, timeout_seconds=600)
-    with cluster.client("operator") as attacker:
-        for _ in range(DEFAULT_CONCURRENCY + 1):
-            attacker.propose("quarantine", "stuck-agent", node="node-1")
-    proposal = client.propose("quarantine", f"other-{next(_numbers)}", node="node-1")
-    until(lambda: len(callers(cluster, proposal.target)) == 4, "every function has been called")
 
 
 def test_voter_function_that_hangs_delays_no_call_that_approvers_have_approved(
