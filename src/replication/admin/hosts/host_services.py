@@ -267,21 +267,19 @@ def _generate(directory: Path, options: NodeOptions) -> dict[Path, bytes]:
 
 
 def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
-    """Return a settings file and the files that it names by relative paths, at their places in `directory`."""
+    """Return a settings file, and its policy if it names one by a relative path, at their places in `directory`."""
     content = read_protected(source, MAX_FILE_BYTES)
-    policy = read_settings(source)["policy"]
-    validate_policy_file(policy)
+    validate_policy_file(read_settings(source)["policy"])
     if source == directory / SETTINGS_FILE:
         return {}
-    written = _strings_in(parse_toml(content.decode("utf-8-sig"))["policy"])
-    # `read_settings` makes paths absolute and keeps other strings, so a string that has changed is a relative path.
-    resolved = _strings_in(asdict(policy))
+    # `read_settings` makes the path absolute, so only the text shows whether it was relative.
+    written = parse_toml(content.decode("utf-8-sig"))["policy"].get("file")
     files = {}
-    for name in (Path(text) for text in written if text not in resolved and str(source.parent / text) in resolved):
+    if written is not None and not Path(written).is_absolute():
+        name = Path(written)
         if ".." in name.parts:
             raise CallerError(f"{source} names {name}, which is outside its directory. Use an absolute path.")
-        path = source.parent / name
-        for file in SourceFiles.read(path).contents if str(path) == policy.file else [path]:
+        for file in SourceFiles.read(source.parent / name).contents:
             files[directory / file.relative_to(source.parent)] = read_protected(file, MAX_FILE_BYTES)
         _require_no_other_policy_files(directory / name, files)
     return files | {directory / SETTINGS_FILE: content}
@@ -294,12 +292,6 @@ def _require_no_other_policy_files(directory: Path, files: Mapping[Path, bytes])
             f"The options differ from the voter's policy, which has {others[0]}. Omit them to keep that policy, or "
             "delete the file. Nothing was changed."
         )
-
-
-def _strings_in(value: object) -> list[str]:
-    if isinstance(value, dict | list | tuple):
-        return [text for item in (value.values() if isinstance(value, dict) else value) for text in _strings_in(item)]
-    return [value] if isinstance(value, str) else []
 
 
 @contextlib.contextmanager
