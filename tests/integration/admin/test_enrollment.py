@@ -42,7 +42,7 @@ def cluster(tmp_path: Path) -> Path:
 
 
 def node_request(name: str, address: str) -> JoinRequest:
-    return parse_request(make_request(INVITATION, Role.NODE, name, address, SigningKey.generate())[0])
+    return parse_request(make_request(INVITATION, Role.NODE, name, address, SigningKey.generate()))
 
 
 def test_found_orders_the_voters_naturally() -> None:

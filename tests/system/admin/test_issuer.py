@@ -229,7 +229,7 @@ def test_token_for_another_role_is_refused_by_host_and_issuer(site: Site) -> Non
         (Invitation(own.name, "0" * 64, own.ca_certificate), Role.VIEWER, "alice"),
         (Invitation(own.name, own.nonce, pki.create_ca("other")[0].decode()), Role.VIEWER, "alice"),
     ):
-        request, _ = make_request(invitation, role, name)
+        request = make_request(invitation, role, name)
         with pytest.raises(errors.TokenMismatchError):
             asyncio.run(IssuerConnection(site.address, site.directory.roots()).apply(token, request))
 
@@ -446,7 +446,7 @@ def _admission(site: Site, genesis: Genesis, request: JoinRequest, **changes: An
 
 def _own_voter(site: Site, name: str) -> JoinRequest:
     invitation = site.directory.settings().charter.invitation
-    return parse_request(make_request(invitation, Role.NODE, name, "evil:1", SigningKey.generate())[0])
+    return parse_request(make_request(invitation, Role.NODE, name, "evil:1", SigningKey.generate()))
 
 
 def _founded(site: Site, request: JoinRequest, *founders: JoinRequest, **rules: Any) -> Admission:
@@ -589,7 +589,7 @@ def test_service_under_a_flood_from_the_same_address_still_renews(site: Site) ->
     identity = site.join(token, "alice").identity
     now_ms = int(dt.datetime.now(dt.UTC).timestamp() * 1000)
     forged = encode(create_request(identity, pki.create_csr("x")[1], None, now_ms))
-    stolen, _ = make_request(site.directory.settings().charter.invitation, Role.VIEWER, "alice")
+    stolen = make_request(site.directory.settings().charter.invitation, Role.VIEWER, "alice")
     thief = IssuerConnection(site.address, site.directory.roots())
 
     with contextlib.ExitStack() as idle:

@@ -70,7 +70,7 @@ class Workload:
 async def apply(token: Token, file: Path | None) -> bytes:
     """Request a certificate for a new key, without the checks of `acp join`."""
     connection = await IssuerConnection.open(token)
-    request, _ = make_request(await connection.invitation(), token.role, token.name)
+    request = make_request(await connection.invitation(), token.role, token.name)
     admission = await connection.apply(token, request, None if file is None else str(file))
     assert isinstance(admission, Admission)
     return admission.certificate.encode()

@@ -69,7 +69,7 @@ def plan_metrics(addresses: Sequence[str]) -> list[str]:
         else:  # The endpoint listens on all interfaces, at the host's next unused port.
             host = address.rpartition(":")[0]
             planned.append(
-                f"{wildcard(host)}:{split_address(_next_unused_address(host, DEFAULT_METRICS_PORT, taken))[1]}"
+                f"{_wildcard(host)}:{split_address(_next_unused_address(host, DEFAULT_METRICS_PORT, taken))[1]}"
             )
     return planned
 
@@ -101,7 +101,13 @@ def pick_free_ports(number: int, exclude: Collection[int] = ()) -> list[int]:
     return ports
 
 
-def wildcard(host: str) -> str:
+def listen_address(address: str) -> str:
+    """Return where a server listens by default if others reach it at `address`. Only a loopback address is kept."""
+    host, port = split_address(address)
+    return address if is_loopback(host) else f"{_wildcard(host)}:{port}"
+
+
+def _wildcard(host: str) -> str:
     """Return the wildcard listen address for the IP family of `host`.
 
     Behind NAT or in a container, a server may be unable to bind to `host` itself.

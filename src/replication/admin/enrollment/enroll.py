@@ -27,12 +27,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import encode_pretty
 from replication._util.files import read_private, write_file, write_private
 from replication._util.limits import PROTOCOL_VERSION
 from replication._util.times import host_time_ms
-from replication.admin.enrollment.addresses import wildcard
+from replication.admin.enrollment.addresses import listen_address
 from replication.admin.enrollment.ca import INVITATION_FILE, wrap_write_errors
 from replication.admin.enrollment.join_request import Invitation, JoinRequest, make_request
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
@@ -110,7 +109,7 @@ def generate_keys(directory: Path, role: Role) -> None:
 def request_for(directory: Path, role: Role, name: str, invitation: Invitation, address: str) -> bytes:
     """Return a join request for the keys in a directory. Only a node has an `address`."""
     signing_key = SigningKey.load(credential_paths(directory, role).signing_key) if role in SIGNING_ROLES else None
-    return make_request(invitation, role, name, address, signing_key, read_tls_key(directory, role))[0]
+    return make_request(invitation, role, name, address, signing_key, read_tls_key(directory, role))
 
 
 def read_tls_key(directory: Path, role: Role) -> bytes:
@@ -222,8 +221,7 @@ def _new_config(
     if policy.file is not None:
         validate_policy_file(policy)
         policy = replace(policy, file=node_dir.policy.name)
-    host, port = split_address(join_request.address)
-    listen = join_request.address if is_loopback(host) else f"{wildcard(host)}:{port}"  # mTLS protects the port.
+    listen = listen_address(join_request.address)  # mTLS protects the port.
     return NodeConfig(join_request.name, listen, policy, join_existing=join_existing)
 
 

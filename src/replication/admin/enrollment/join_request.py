@@ -82,18 +82,15 @@ def make_request(
     address: str = "",
     key: SigningKey | None = None,
     tls_key: bytes | None = None,
-) -> tuple[bytes, bytes]:
-    """Create a join request for `tls_key`, or for a new TLS key.
+) -> bytes:
+    """Return an encoded join request for `tls_key`, or for a new TLS key.
 
     A node passes `address` and `key`, an executor passes only `key`, and other roles pass neither.
-
-    Returns:
-        The encoded join request, and the TLS private key in PEM format.
 
     Raises:
         EnrollmentError: The name or address is invalid, or the arguments do not match the role.
     """
-    tls_request, tls_key = create_csr(f"{role.value} {name}", tls_key)
+    tls_request, _ = create_csr(f"{role.value} {name}", tls_key)
     ca_fingerprint = fingerprint(invitation.ca_certificate.encode()).hex()
     request = JoinRequest(role, name, invitation.nonce, ca_fingerprint, tls_request.decode("ascii"), address)
     if key is not None:
@@ -102,7 +99,7 @@ def make_request(
         request = msgspec.structs.replace(request, signature=key.sign(request.signed))
     raw = encode_pretty(request)
     parse_request(raw)
-    return raw, tls_key
+    return raw
 
 
 def parse_request(raw: bytes) -> JoinRequest:

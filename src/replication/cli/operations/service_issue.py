@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from replication._util.addresses import is_loopback, split_address
 from replication._util.logs import configure_logging
-from replication.admin.enrollment.addresses import wildcard
+from replication.admin.enrollment.addresses import listen_address
 from replication.api.client.config import parse_endpoint
 from replication.cli.common.signals import run_service
 from replication.cli.operations.admin_issuer import IssuerDirOption, open_issuer, parse_lifetime
@@ -44,7 +43,5 @@ def issue(
 
     lifetime_ms = None if lifetime is None else parse_lifetime(lifetime)
     issuer = Issuer(open_issuer(issuer_dir), lifetime_ms, [parse_endpoint(text) for text in endpoint or ()])
-    host, port = split_address(issuer.settings.address)
-    default = issuer.settings.address if is_loopback(host) else f"{wildcard(host)}:{port}"
     configure_logging("info", "issuer")
-    run_service(IssuerService(issuer).run(listen or default, metrics))
+    run_service(IssuerService(issuer).run(listen or listen_address(issuer.settings.address), metrics))
