@@ -43,7 +43,7 @@ from replication.admin.doctor.policies import describe_checks, diagnose_automati
 from replication.admin.doctor.policy_status import ERRORS, problems_by_nodes
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.config import genesis_of
-from replication.api.messages.cluster import ApproverInfo, ClusterStatus, Membership, VoterInfo
+from replication.api.messages.cluster import ApproverInfo, ClusterStatus, Membership
 from replication.api.messages.tool_calls.permits import ProbePermitRequest
 from replication.api.messages.voting import Summary
 from replication.enforcer.gate.cache import StatusListCache, age_seconds
@@ -131,13 +131,13 @@ async def _check_permits(
         return []
     cluster = agreed_overview(observed.statuses).status
     quorum = cluster.commit_quorum
-    voters: Sequence[Voter | VoterInfo] = () if observed.membership is None else observed.membership.voters
+    voters: Sequence[Voter] = ()
     if (epoch := observed.epoch) is not None:  # Use what an enforcement point uses, and not what one node claims.
         quorum = epoch.quorum
         voters = epoch.voters
         seconds = min(seconds, verdict_seconds(epoch.rules))
 
-    async def probe(voter: Voter | VoterInfo, attempts: int = PROBE_ATTEMPTS) -> ProbeResult:
+    async def probe(voter: Voter, attempts: int = PROBE_ATTEMPTS) -> ProbeResult:
         now_ms = host_time_ms()
         request = probe_request(observed.cluster_id or cluster.cluster_id, secrets.token_hex(16), now_ms)
         skew_ms = max(0, observed.statuses[voter.id].clock_skew_ms)

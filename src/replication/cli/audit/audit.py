@@ -101,13 +101,13 @@ def _watch_with_retry(client: Client, next_sequence: int) -> Iterator[EntryInfo]
     is_disconnected = False
     # A restore of the only voter rewrites the end of the log, and reuses its sequence numbers. `repaired` identifies
     # the latest such repair that was known at the previous entry, so that `resume_at` can go back to a newer one.
-    epochs = client.config.genesis and client.epoch_chain()
-    repaired = epochs.latest.repaired if epochs else 0
+    epochs = client.epoch_chain()
+    repaired = epochs.latest.repaired
     while True:
         try:
             next_sequence = _skip_archived(client, next_sequence)  # The response also reveals a restore.
-            for entry in client.watch(epochs.resume_at(next_sequence, repaired) if epochs else next_sequence):
-                next_sequence, repaired = entry.sequence + 1, epochs.latest.repaired if epochs else 0
+            for entry in client.watch(epochs.resume_at(next_sequence, repaired)):
+                next_sequence, repaired = entry.sequence + 1, epochs.latest.repaired
                 is_disconnected = False
                 yield entry
         except NotFoundError:  # The node has archived the next entry meanwhile.

@@ -22,7 +22,7 @@ from replication.admin.doctor.examination import (
 )
 from replication.api.client.config import genesis_of
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.options import ConnectionOptions, require_directory
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies
@@ -66,6 +66,7 @@ def doctor(
         acp doctor --status-list-url https://status.example.com/acp
     """
     config = options.client_config()
+    directory = require_directory(options.directory or options.node_dir)
     sources: list[StatusListSource] = [WebSource(url) for url in status_list_url or ()]
     sources += local_status_list(options.directory)
     if options.directory is not None and is_enforcer(config):  # This role may not read the cluster's state.
@@ -75,11 +76,11 @@ def doctor(
         findings = asyncio.run(check_node_lists(config, online, options.timeout, ignores_remote_errors=True))
     else:
         findings, online = asyncio.run(examine_cluster(config, options.timeout, note))
-        findings += check_stopped_policies(options.directory or options.node_dir, [node.voter_id for node in online])
+        findings += check_stopped_policies(directory, [node.voter_id for node in online])
     findings += [
         *check_enforcer(options.directory, online, options.timeout),
         *asyncio.run(check_status_lists(genesis_of(config), sources, note)),
-        *_check_local_files(options.directory or options.node_dir),
+        *_check_local_files(directory),
     ]
     findings.sort(key=lambda finding: finding.severity is not Severity.CRITICAL)
     rows = [(finding.severity, finding.subject, finding.message, finding.advice) for finding in findings]
@@ -91,10 +92,8 @@ def doctor(
     return CommandResult(findings, *tables, code=ExitCode.CONFLICT)
 
 
-def _check_local_files(directory: Path | None) -> Iterator[DoctorFinding]:
+def _check_local_files(directory: Path) -> Iterator[DoctorFinding]:
     """Check key permissions and free disk space in a node directory or a cluster directory."""
-    if directory is None:
-        return
     for key in sorted([*directory.rglob("*.key"), *directory.rglob("signing.pem")]):
         mode = stat.S_IMODE(key.stat().st_mode)
         if mode & 0o077:

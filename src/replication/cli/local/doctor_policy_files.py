@@ -14,15 +14,13 @@ from replication.policy.settings import PolicySettings
 from replication.policy.source_files import SourceFiles
 
 
-def check_stopped_policies(directory: Path | None, running: Collection[str]) -> Iterator[DoctorFinding]:
+def check_stopped_policies(directory: Path, running: Collection[str]) -> Iterator[DoctorFinding]:
     """Report the policies that would keep a stopped node from starting. A running node reports its own policy.
 
     Args:
         directory: A cluster directory or a node directory.
         running: The nodes that responded.
     """
-    if directory is None:
-        return
     loaded: set[tuple[PolicySettings, frozenset[tuple[str, bytes]]]] = set()
     for config_file in sorted([*directory.glob("config.toml"), *directory.glob("*/config.toml")]):
         try:
