@@ -85,9 +85,9 @@ def test_report_data_computes_agreement_between_pairs_of_voters() -> None:
 def test_voting_bloc_requires_a_minimum_number_of_shared_proposals() -> None:
     recorder = Recorder()
     for number in range(BLOC_PROPOSALS):
-        assert report_data_of(recorder).blocs == ([], True)
+        assert report_data_of(recorder).blocs == []
         recorder.decide("restrict", f"agent-{number}")
-    assert len(report_data_of(recorder).blocs[0]) == 1
+    assert len(report_data_of(recorder).blocs) == 1
 
 
 def test_truncated_report_still_lists_all_voters() -> None:

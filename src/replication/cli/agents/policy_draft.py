@@ -32,7 +32,7 @@ from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
 from replication.api.client import Client
 from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
-from replication.cli.common.options import ConnectionOptions, connection_flags, parse_agent_name
+from replication.cli.common.options import ConnectionOptions, connection_flags, is_entered, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config
@@ -127,7 +127,7 @@ def draft_policy(
     in_force = _PolicyInForce(options, nodes[0].path if nodes else None)
     agent = agent or _only_agent(runs, in_force.files)
     active = in_force.file_of(agent, output)  # The agent's current policy file, if any.
-    is_default_output = getattr(ctx.get_parameter_source("output"), "name", "") == "DEFAULT"
+    is_default_output = not is_entered(ctx, "output")
     if active and in_force.is_followed and is_default_output:  # A local cluster's file is extended in place.
         output = Path(active.path)
     base = _existing_file(output, agent, active) if output.exists() else active  # The file to extend, if any.

@@ -169,7 +169,7 @@ def _document(report_input: ReportInput) -> dict[str, object]:
             for voter in data.voters
         ],
         "agreement": data.agreement,
-        "blocs": data.blocs[0],
+        "blocs": data.blocs,
         "view_changes": data.view_changes,
         "changes": data.changes,
         "equivocations": data.equivocations,

@@ -23,7 +23,6 @@ import re
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, fields, replace
-from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, get_args, get_origin
@@ -41,7 +40,7 @@ from replication.cli.common.host_service import (
     switch_to_service,
 )
 from replication.cli.common.output import is_interactive, note, print_results
-from replication.errors import CallerError, OperatorError, ReplicationError
+from replication.errors import CallerError, ReplicationError
 
 if TYPE_CHECKING:
     from replication.api.client import Client, ClientConfig, Endpoint
@@ -596,23 +595,6 @@ def _default_metavar(name: str, kind: Any) -> str | None:
     if kind is Path:
         return "DIR" if name.endswith(("dir", "directory")) else "FILE"
     return {int: "N", float: "SECONDS", str: name.upper()}.get(kind)
-
-
-def require_extra(extra: str, module: str) -> None:
-    """Check that an optional dependency is installed.
-
-    Args:
-        extra: The name of the package extra that provides the dependency.
-        module: The top-level module of the dependency.
-
-    Raises:
-        OperatorError: The module is not installed.
-    """
-    if find_spec(module) is None:
-        raise OperatorError(
-            f"This command requires the '{extra}' extra, which is not installed. "
-            f"From the source directory, run: pip install '.[{extra}]'"
-        )
 
 
 def to_milliseconds(seconds: float | None, option: str) -> int | None:

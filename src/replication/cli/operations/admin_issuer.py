@@ -45,6 +45,7 @@ from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.protocol.crypto import pki
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
+from replication.ui.html import moment
 
 IssuerDirOption = Annotated[
     Path | None,
@@ -152,7 +153,7 @@ def create_issuer(
             if token_dir is None
             else f"The tokens are in {token_dir}"
         )
-        messages.append(f"{saved}. Each token works once, until {_format_time(tokens[0].expires_ms)}.")
+        messages.append(f"{saved}. Each token works once, until {moment(tokens[0].expires_ms)}.")
     elif plan.cluster is not None and directory.genesis() is None:
         messages.append("Tokens are shown only once. To replace one, run: acp admin issuer token node NAME")
     shown = tokens if token_dir is None else []
@@ -211,7 +212,7 @@ def token(
         return _workload_token(directory, created, workload, may_replace=replace)
     reject_options("no Kubernetes cluster is used without --service-account", oidc_url=oidc_url)
     administration.register_token(directory, created, may_replace=replace)
-    message = f"The token for {role} {name} works once, until {_format_time(created.expires_ms)}. Pass it to acp join."
+    message = f"The token for {role} {name} works once, until {moment(created.expires_ms)}. Pass it to acp join."
     document = {"token": created.text, "role": role, "name": name, "expires_ms": created.expires_ms}
     with directory.registry() as registry:
         advice = _revocation_advice(registry.get(name))
@@ -293,7 +294,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
             item["agents"],
             item["service_account"] or item["token"],
             "-".join(re.findall("....", item["key_digest"][:20])),  # Groups of four digits are easier to compare.
-            _format_time(item["certificate_expires_ms"]) if item["certificate_expires_ms"] else "",
+            moment(item["certificate_expires_ms"]) if item["certificate_expires_ms"] else "",
             item["proposal_id"],
         )
         for item in names
@@ -302,7 +303,7 @@ def list_names(issuer_dir: IssuerDirOption = None) -> CommandResult:
         document,
         f"Issuer: {settings.address}",
         f"Cluster ID: {'none until all founders have joined' if genesis is None else genesis.cluster}",
-        f"Intermediate CA: key:{pki.key_digest(intermediate)}, valid until {_format_time(expires_ms)}",
+        f"Intermediate CA: key:{pki.key_digest(intermediate)}, valid until {moment(expires_ms)}",
         table("", ("name", "role", "agents", "token", "key", "certificate expires", "proposal"), rows),
         messages=[*messages, *_warnings(directory)],
     )
@@ -381,7 +382,7 @@ def rotate(
         "earlier_key_digests": earlier,
     }
     messages = [
-        f"The new intermediate CA is valid until {_format_time(expires_ms)}.",
+        f"The new intermediate CA is valid until {moment(expires_ms)}.",
         "If the issuer was compromised, revoke every earlier intermediate on each node:",
         *_revoke_commands([f"key:{digest}" for digest in earlier]),
     ]
@@ -440,7 +441,3 @@ def parse_lifetime(text: str) -> int:
 def _warnings(directory: IssuerDirectory) -> list[str]:
     warning = directory.expiry_warning(dt.datetime.now(dt.UTC))
     return [f"warning: {warning}"] if warning else []
-
-
-def _format_time(milliseconds: int) -> str:
-    return f"{dt.datetime.fromtimestamp(milliseconds // 1000, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"

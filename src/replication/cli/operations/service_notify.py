@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Annotated
 
@@ -14,10 +15,10 @@ from replication.admin.hosts.host_services import VIEWERS
 from replication.api.client import AsyncClient, ClientConfig
 from replication.cli.common.host_service import switch_to_owner
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions, require_extra
+from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import run_service
-from replication.errors import CallerError
+from replication.errors import CallerError, OperatorError
 from replication.ui.notify.messages import NotificationBuilder, NotifySettings
 from replication.ui.notify.notifier import Notifier, create_services
 
@@ -41,7 +42,11 @@ def notify(
         acp service notify --dir viewer --config notify.toml
         acp service notify --config notify.toml --test
     """
-    require_extra("notify", "apprise")
+    if find_spec("apprise") is None:
+        raise OperatorError(
+            "This command requires the 'notify' extra, which is not installed. "
+            "From the source directory, run: pip install '.[notify]'"
+        )
     # Operators test their URLs before the notifier joins the cluster, when no systemd unit is enabled for it yet.
     if test and options.directory is None:
         switch_to_owner(VIEWERS["notify"].directory)
