@@ -178,21 +178,21 @@ def test_stop_with_locked_targets_neither_takes_nor_needs_a_lock() -> None:
 def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(builder: LedgerBuilder) -> None:
     builder.block(*builder.votes(open_stop(builder, "escalate"), "m1 m2 m3 m4"))
     [row] = builder.store.proposals.rows(0, 1)
-    console = AsyncMock(cache=Mock(open=[], rules=builder.epoch.rules))
+    console = AsyncMock(cache=Mock(open=[], rules=builder.epoch.rules, ask=AsyncMock()))
     console.find_proposal.return_value = proposal_info(builder.store, row)
     running, stopped = Mock(items=[]), Mock(items=[HoldInfo("prop-0002", "quarantine", "agent-7", False)])
-    console.ask.side_effect = [running, running, running, stopped]
+    console.cache.ask.side_effect = [running, running, running, stopped]
     with pytest.raises(HTTPException):
         asyncio.run(_find_stops(console, "agent-7", "prop-0001"))
     assert asyncio.run(_find_stops(console, "agent-7", "prop-0001")) == []
 
 
 def test_load_stop_during_an_outage_waits_for_no_node() -> None:
-    console = AsyncMock(cache=Mock(open=[], read_error="node-1 did not respond"))
-    console.ask.side_effect = TimeoutError
+    console = AsyncMock(cache=Mock(open=[], read_error="node-1 did not respond", ask=AsyncMock()))
+    console.cache.ask.side_effect = TimeoutError
     state = asyncio.run(load_stop(console, Mock(approver=None), Mock(target="agent-7", fixed_parts=1)))
     assert (state.hold, state.attacks_left, state.may_press) == (None, None, True)
-    console.ask.assert_not_called()
+    console.cache.ask.assert_not_called()
 
 
 def test_stops_of_one_approver_leave_slots_for_everyone_else(builder: LedgerBuilder) -> None:

@@ -18,7 +18,7 @@ from replication._util.codec import encode
 from replication._util.limits import MAX_TEXT
 from replication._util.times import host_time_ms
 from replication.api.client import Client
-from replication.api.messages.cluster import ApproverInfo, Approvers, ListApproversRequest
+from replication.api.messages.cluster import ListApproversRequest
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo, StatementInfo, SubmitStatementRequest
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
@@ -30,6 +30,7 @@ from replication.protocol.schema.approvers import (
     RequestGrant,
     RevokeGrant,
 )
+from replication.ui.text.status import find_device_owner
 
 
 class KeyFile:
@@ -43,7 +44,7 @@ class KeyFile:
     def __init__(self, client: Client, path: Path) -> None:
         self._client = client
         self._key = SigningKey.load(path)
-        approver = find_device_owner(client.call_confirmed(ListApproversRequest()), self._key.public_key)
+        approver = find_device_owner(client.call_confirmed(ListApproversRequest()).items, self._key.public_key)
         if approver is None:
             raise CallerError(
                 f"The key in {path} is not enrolled or has been removed. Run 'acp admin approvers list' to see "
@@ -79,10 +80,3 @@ def read_confirmed(client: Client, proposal_id: str) -> ProposalInfo:
         GetProposalRequest(proposal_id), lambda current: current.evidence is not None or current.decided
     )
     return proposal
-
-
-def find_device_owner(approvers: Approvers, public_key: bytes) -> ApproverInfo | None:
-    """Return the approver whose device has the given public key, or None if the key is not enrolled."""
-    return next(
-        (approver for approver in approvers.items if any(device.key == public_key for device in approver.devices)), None
-    )

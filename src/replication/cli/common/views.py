@@ -213,7 +213,7 @@ def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object
         describe_proposal(proposal, epochs).headline,
         f"{_format_votes(proposal)} {status.describe_missing(proposal)}".strip(),
     ]
-    return proposal.id, status.duration(status.deadline(proposal)[0] - host_time_ms()), summary
+    return proposal.id, status.duration(proposal.ends_ms - host_time_ms()), summary
 
 
 def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
@@ -223,7 +223,7 @@ def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
     target = proposal.target if proposal.target in ("", "*") else render_agent(proposal.target)
     if proposal.decided:
         return proposal.id, action, target, result, "", ago(proposal.decided_ms)
-    left = status.rough_duration(status.deadline(proposal)[0] - host_time_ms())
+    left = status.rough_duration(proposal.ends_ms - host_time_ms())
     return proposal.id, action, target, result, _format_votes(proposal), f"closes in {left}"
 
 

@@ -29,7 +29,7 @@ from replication.errors import (
     UsageError,
 )
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.text.status import deadline, outlook
+from replication.ui.text.status import outlook
 
 
 def vote(
@@ -132,9 +132,8 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
     if not proposal.decided:
         note(f"{proposal.id} {outlook(proposal, host_time_ms(), membership)}.")
     while not proposal.decided:
-        ends_ms, _ = deadline(proposal)
-        if host_time_ms() > ends_ms + GRACE_MS:
-            raise UndecidedError(proposal.id, ends_ms)
+        if host_time_ms() > proposal.ends_ms + GRACE_MS:
+            raise UndecidedError(proposal.id, proposal.ends_ms)
         time.sleep(POLL_SECONDS)
         with suppress(DeadlineExceededError, UnavailableError):  # keep waiting through an outage
             proposal = client.get_proposal(proposal.id)

@@ -12,7 +12,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 from starlette.exceptions import HTTPException
@@ -25,7 +25,6 @@ from replication._util.codec import encode
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient
 from replication.api.messages.cluster import ApproverInfo
-from replication.api.messages.common import Request as NodeRequest
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.consensus.model import VoteValue
 from replication.errors import NotFoundError, ReplicationError, UsageError
@@ -39,8 +38,6 @@ from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import preview_call, render_name, render_value
 from replication.ui.text.labels import tone
 from replication.ui.text.status import find_vote
-
-T = TypeVar("T")
 
 MAX_FORM_FIELDS: Final = 64
 
@@ -193,14 +190,10 @@ class Console:
             raise HTTPException(403, "This form has expired. Go back, reload the page, and try again.")
         return form
 
-    async def ask(self, request: NodeRequest[T]) -> T:
-        """Return a response from the operator's own node, or one on which f + 1 voters agree."""
-        return await self.cache.ask(request)
-
     async def find_proposal(self, proposal_id: str) -> ProposalInfo:
         """Return a proposal, or raise the HTTP error 404, or 410 if it is archived."""
         try:
-            return await self.ask(GetProposalRequest(proposal_id))
+            return await self.cache.ask(GetProposalRequest(proposal_id))
         except (NotFoundError, UsageError) as error:
             if error.reason == "ARCHIVED":
                 raise HTTPException(410, str(error)) from None

@@ -25,7 +25,6 @@ from replication._util.codec import CanonicalStruct, decode, encode, normalize_t
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.times import host_time_ms
-from replication.api.messages.cluster import ApproverInfo
 from replication.api.messages.voting import StatementInfo, SubmitStatementRequest
 from replication.errors import OperatorError
 from replication.protocol.crypto.keys import verify
@@ -44,7 +43,7 @@ from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.links import USED_LINK
 from replication.ui.console.sessions import SessionStore, csrf_token
 from replication.ui.text.describe import fingerprint
-from replication.ui.text.status import find_vote
+from replication.ui.text.status import find_device_owner, find_vote
 
 T = TypeVar("T")
 
@@ -136,7 +135,7 @@ class DeviceSignIn:
         # The device is looked up on every request, so that a removed device also loses read access.
         session = self._console.session_of(request)
         key = bytes.fromhex(self._directory.sessions.session_holder(session) or "")
-        if approver := self._device_owner(key):
+        if approver := find_device_owner(self._cache.approvers, key):
             return ConsoleUser(approver.name, csrf_token(session), approver=approver, key=key)
         names = request.headers.getlist(self._proxy_header) if self._proxy_header else []
         if len(names) != 1 or not names[0]:
@@ -217,7 +216,7 @@ class DeviceSignIn:
         )
         device_request = self._directory.device_request(approver.name)
         # Delete the request of an enrolled device, which would otherwise be offered again after its removal.
-        if device_request and self._device_owner(device_request.key):
+        if device_request and find_device_owner(self._cache.approvers, device_request.key):
             self._directory.device_request_file(approver.name).unlink(missing_ok=True)
             device_request = None
         owned = [(device, RemoveDevice(*common_fields, device.key)) for device in approver.devices]
@@ -239,14 +238,8 @@ class DeviceSignIn:
             return approver
         raise HTTPException(403, f"{USED_LINK} Ask an operator to create a new link with acp admin approvers invite.")
 
-    def _device_owner(self, key: bytes) -> ApproverInfo | None:
-        return next(
-            (approver for approver in self._cache.approvers if any(device.key == key for device in approver.devices)),
-            None,
-        )
-
     def _require_enrolled(self, key: bytes) -> None:
-        if self._device_owner(key) is None:
+        if find_device_owner(self._cache.approvers, key) is None:
             if self._cache.read_error:
                 raise HTTPException(
                     503, "The cluster is unreachable, so this device cannot be verified. Try again later."
@@ -266,7 +259,7 @@ async def forward_statement(console: Console, user: ConsoleUser | None, statemen
         )
     if not statement.verifies():
         raise HTTPException(403, "The signature does not match this device's key.")
-    return await console.ask(SubmitStatementRequest(encode(statement)))
+    return await console.cache.ask(SubmitStatementRequest(encode(statement)))
 
 
 def decode_signed(form: Mapping[str, str], kind: type[T]) -> T:

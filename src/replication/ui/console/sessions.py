@@ -57,11 +57,9 @@ class SessionStore:
         """Return the name that a session belongs to, or None if the session is invalid or expired."""
         return self._find(secret, is_link=False)
 
-    def revoke(self, name: str) -> bool:
-        """Delete the sign-in link or session of `name`, and return whether one existed."""
-        existed = self._file(name).exists()
+    def revoke(self, name: str) -> None:
+        """Delete the sign-in link or session of `name`, if there is one."""
         self._file(name).unlink(missing_ok=True)
-        return existed
 
     def _file(self, name: str) -> Path:
         if not is_voter_id(name):

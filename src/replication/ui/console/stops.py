@@ -69,7 +69,7 @@ async def load_stop(console: Console, user: ConsoleUser, call: ProposalInfo) -> 
     attacks_left = None
     with suppress(ReplicationError, TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
-            holds = (await console.ask(ListHoldsRequest(agent))).items
+            holds = (await console.cache.ask(ListHoldsRequest(agent))).items
             if seen := (await SeenReader(console.client).find([call.target])).get(call.target):
                 attacks_left = seen.attacks_left
     return stop_state(console.cache, user, agent, holds, attacks_left)

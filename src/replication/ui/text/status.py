@@ -82,17 +82,19 @@ def find_vote(proposal: ProposalInfo, voter: str) -> VoteInfo | ApprovalInfo | N
     ) or proposal.vote_of(voter)
 
 
+def find_device_owner(approvers: Iterable[ApproverInfo], public_key: bytes) -> ApproverInfo | None:
+    """Return the approver whose device has the given public key, or None if the key is not enrolled."""
+    return next(
+        (approver for approver in approvers if any(device.key == public_key for device in approver.devices)), None
+    )
+
+
 def on_behalf(voter: str, requested_by: str) -> str:
     """Format a voter's ID together with the client on whose behalf it acted.
 
     The client's name is reported by the voter and cannot be verified.
     """
     return f"{voter} (on behalf of {requested_by})" if requested_by else voter
-
-
-def deadline(proposal: ProposalInfo) -> tuple[int, str]:
-    """Return a proposal's deadline in milliseconds since the Unix epoch, and a phrase for what happens at that time."""
-    return proposal.ends_ms, "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
 
 
 def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None = None) -> str:
@@ -103,8 +105,8 @@ def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None =
     if proposal.decided:
         return ""
     approved = word_for(proposal.action, "approved")
-    at_ms, event = deadline(proposal)
-    end = f"{event} in {duration(at_ms - now_ms)}"
+    event = "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
+    end = f"{event} in {duration(proposal.ends_ms - now_ms)}"
     if any(not item.is_possible for item in proposal.missing):
         return f"can no longer be {approved}; {end}"
     if proposal.missing:
@@ -289,8 +291,7 @@ def missing_evidence_reason(proposal: ProposalInfo) -> str:
 
 def outcome_at_deadline(proposal: ProposalInfo) -> str:
     """Describe the outcome of an open proposal at its deadline if no more votes are cast."""
-    _, event = deadline(proposal)
-    will = "will not" if proposal.missing or event == "it expires" else "will"
+    will = "will not" if proposal.missing or proposal.ends_ms == proposal.expires_ms else "will"
     return f"Without more votes, the {_noun(proposal)} {will} be {word_for(proposal.action, 'approved')}."
 
 

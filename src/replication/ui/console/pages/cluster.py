@@ -104,7 +104,7 @@ class _ClusterPage:
         comparison.call_count = len(cases)
 
     async def _read_proposals(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
-        comparison.proposals = proposal_matrix(await self._console.ask(GetAgreementRequest()), voters)
+        comparison.proposals = proposal_matrix(await self._console.cache.ask(GetAgreementRequest()), voters)
 
 
 async def _attempt(read: Awaitable[None]) -> None:

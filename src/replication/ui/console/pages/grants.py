@@ -47,7 +47,7 @@ async def is_in_force(console: Console, proposal: ProposalInfo) -> bool:
     """Return whether a proposal is an approved grant that has not ended."""
     if proposal.grant is None or not proposal.approved:
         return False
-    page = await console.ask(ListGrantsRequest(parse_proposal_id(proposal.id) - 1, 1))
+    page = await console.cache.ask(ListGrantsRequest(parse_proposal_id(proposal.id) - 1, 1))
     return any(item.proposal_id == proposal.id for item in page.items)
 
 
@@ -55,7 +55,7 @@ async def _page(console: Console, request: Request) -> Response:
     """Serve the grants after the proposal number `after`. `voted` names the call that the user just voted on."""
     position = re.fullmatch(r"[0-9]{1,15}", request.query_params.get("after", ""))
     after = int(position[0]) if position else 0
-    page = await console.ask(ListGrantsRequest(after, PAGE_SIZE))
+    page = await console.cache.ask(ListGrantsRequest(after, PAGE_SIZE))
     granted = {item.proposal_id for item in page.items}
     proposed = [item for item in console.cache.open if item.grant is not None and item.id not in granted]
     return console.render(

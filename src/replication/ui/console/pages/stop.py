@@ -89,7 +89,7 @@ async def _records_to_sign(
     stops = await _find_stops(console, agent, new_id)
     if stops is None:
         # The request names the newest proposal, so that no node can replay it after a later release of the agent.
-        seen = (await console.ask(GetSummaryRequest())).total_proposals
+        seen = (await console.cache.ask(GetSummaryRequest())).total_proposals
         return RequestStop(cluster, user.name, agent, seen, expires_ms=host_time_ms() + DEVICE_REQUEST_TTL_MS)
     unsigned = (stop for stop in stops if find_vote(stop, user.identity) is None)
     return [Approval(cluster, user.name, stop.digest, "approve", reason="", signed_ms=0) for stop in unsigned]
@@ -110,7 +110,7 @@ async def _find_stops(console: Console, agent: str, new_id: str = "") -> list[Pr
     Raises:
         HTTPException: `new_id` is not an open stop of this agent, and the agent is still running.
     """
-    holds = (await console.ask(ListHoldsRequest(agent))).items
+    holds = (await console.cache.ask(ListHoldsRequest(agent))).items
     if blocking_hold(holds):
         return []
     pending_ids = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
@@ -162,5 +162,5 @@ async def _propose_stop(console: Console, user: ConsoleUser, agent: str) -> str:
 
 
 async def _is_stopped(console: Console, agent: str) -> bool:
-    holds = await console.ask(ListHoldsRequest(agent))
+    holds = await console.cache.ask(ListHoldsRequest(agent))
     return blocking_hold(holds.items) is not None
