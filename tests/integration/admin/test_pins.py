@@ -15,7 +15,7 @@ from replication._util.errors import ConfigError
 from replication.admin.enrollment import ca, pins
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api import local_socket
-from replication.api.client import ClientConfig, resolve
+from replication.api.client import ClientConfig
 from replication.errors import CallerError
 from replication.node.setup.config import read_config
 from replication.protocol.crypto.pki import key_digest, load_key
@@ -77,8 +77,6 @@ def test_from_directory_finds_sockets_only_of_its_own_cluster(cluster: Path, tmp
     shutil.copytree(tmp_path / "other" / "node-2", cluster / "node-2")
     (cluster / "node-1").rename(cluster / "moved")
     assert ClientConfig.from_directory(cluster).sockets == {"node-1": cluster / "moved" / "data" / "node.sock"}
-    clients = cluster / "clients"
-    assert not resolve(directory=cluster, certificate=clients / "admin.crt", key=clients / "admin.key").sockets
 
 
 def test_socket_target_without_proc_reaches_long_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

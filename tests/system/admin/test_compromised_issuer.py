@@ -33,7 +33,9 @@ from tests.support.real_cluster import (
 )
 
 from replication._util.codec import decode, encode
-from replication.api.client import Client, ClientConfig, resolve
+from replication.api.client import Client, ClientConfig
+from replication.api.client.config import from_files
+from replication.api.credentials import credential_paths
 from replication.api.key_proofs import HELLO_KEY, SIGNATURE_KEY, metadata_value
 from replication.api.messages.cluster import ReloadPolicyRequest
 from replication.api.messages.voting import CloseProposalRequest, ExecutionOutcome, GetProposalRequest, ProposalInfo
@@ -266,7 +268,8 @@ def test_node_whose_key_is_replaced_loses_its_streams_but_keeps_catching_up(
         client.epoch(node="node-1")
         (tmp_path / EPOCHS_FILE).write_bytes(client.epoch_chain().text)
     (tmp_path / "genesis.json").write_bytes(cluster.genesis.raw)
-    joined_later = resolve(directory=cluster.directory, role="viewer", genesis=tmp_path / "genesis.json")
+    viewer = credential_paths(cluster.directory, Role.VIEWER)
+    joined_later = from_files(viewer.certificate, viewer.tls_key, viewer.ca_bundle, tmp_path / "genesis.json")
     with patch(
         "replication.api.client.transport._EndpointChannel._follow"
     ):  # A thief would not announce the new epoch.

@@ -12,6 +12,7 @@ from pathlib import Path
 from threading import Event
 
 import pytest
+from tests.support.client_config import with_credentials
 from tests.support.policy.function_policies import function_policy
 from tests.support.protocol.approvers import Phone
 from tests.support.real_cluster import APPROVE_ALL, WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
@@ -22,7 +23,7 @@ from replication._util.codec import encode
 from replication._util.files import write_private
 from replication.admin.doctor.policy_status import RESTART_WARNING
 from replication.admin.enrollment import pins
-from replication.api.client import Client, resolve
+from replication.api.client import Client
 from replication.api.messages.cluster import PolicyInfo, ReloadPolicyRequest
 from replication.cli.common.main import ExitCode
 from replication.errors import PermissionDeniedError, PermitDeniedError, PermitPendingError
@@ -260,7 +261,7 @@ def test_sighup_reloads_own_files_and_reports_errors_and_restart_keys(cluster: C
 
 def test_reload_with_tls_certificate_alone_is_denied(cluster: Cluster) -> None:
     clients = cluster.directory / "clients"
-    config = resolve(directory=cluster.directory, certificate=clients / "admin.crt", key=clients / "admin.key")
+    config = with_credentials(cluster.directory, clients / "admin.crt", clients / "admin.key")
     with Client(config) as client, pytest.raises(PermissionDeniedError):
         client.call(ReloadPolicyRequest(), node="node-1")
 

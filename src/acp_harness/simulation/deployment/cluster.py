@@ -34,7 +34,7 @@ from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.enrollment.ca import load_ca
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.api.client import AsyncClient, ClientConfig
-from replication.api.client.config import resolve
+from replication.api.client.config import from_files
 from replication.api.messages.cluster import ReloadPolicyRequest
 from replication.api.messages.voting import ProposalInfo, StatementInfo
 from replication.cli.common.main import main
@@ -331,7 +331,9 @@ class Cluster:
             shutil.copy(self.directory / file, home / file)
         (home / f"clients/{role}.crt").write_bytes(certificate)
         write_private(home / f"clients/{role}.key", key)
-        return resolve(directory=home, certificate=home / f"clients/{role}.crt", key=home / f"clients/{role}.key")
+        return from_files(
+            home / f"clients/{role}.crt", home / f"clients/{role}.key", home / "ca/ca.crt", home / "genesis.json"
+        )
 
     def home(self, name: str) -> Path:
         return self.directory.with_name(name)

@@ -1,7 +1,7 @@
 """The settings for connecting to a cluster: endpoints, TLS credentials and the genesis file.
 
-The settings come from a cluster directory, from explicit arguments, or from both. Explicit arguments take precedence. A
-cluster directory, as created by `acp init`, provides:
+`resolve` finds the files in a cluster directory, and `from_files` takes their paths, because the directories of nodes
+and executors have other layouts. A cluster directory, as created by `acp init`, provides:
 
 * the voters' IDs, addresses and keys, in `genesis.json`, or in `epochs.json` after a membership change;
 * the TLS certificate and key of each role, in `clients/<role>.crt` and `clients/<role>.key`;
@@ -268,46 +268,33 @@ def parse_endpoint(text: str) -> Endpoint:
     return Endpoint(address, voter_id)
 
 
-def resolve(
-    *,
-    directory: str | Path | None = None,
-    role: str = "",
-    endpoints: Sequence[str] = (),
-    certificate: str | Path | None = None,
-    key: str | Path | None = None,
-    ca_certificate: str | Path | None = None,
-    genesis: str | Path | None = None,
-) -> ClientConfig:
-    """Build connection settings from a cluster directory, explicit arguments, or both, without connecting.
+def resolve(directory: str | Path, role: str = "", endpoints: Sequence[str] = ()) -> ClientConfig:
+    """Build connection settings from a cluster directory, without connecting. `endpoints` replaces its voters.
 
     Raises:
-        UsageError: An argument is missing or malformed.
+        UsageError: The role is unknown, or an endpoint is malformed.
         OperatorError: A file is missing, unreadable or invalid.
     """
-    if (certificate is None) != (key is None):
-        raise UsageError("certificate and key must be used together. Specify both or neither.")
-    sockets: Mapping[str, Path] = {}
-    if directory is not None:
-        directory = Path(directory)
-        genesis = genesis or _genesis_path(directory)
-        ca_certificate = ca_certificate or directory / "ca" / "ca.crt"
-        if certificate is None:
-            certificate = _certificate_path(directory / "clients", role)
-            if certificate.stem in (Role.ADMIN, Role.OPERATOR):
-                sockets = _local_sockets(directory, Path(genesis))
-        key = key or Path(certificate).with_suffix(".key")
-    if certificate is None or key is None or ca_certificate is None or not (endpoints or genesis):
-        given = {
-            "endpoints": endpoints or genesis,
-            "certificate": certificate,
-            "key": key,
-            "ca_certificate": ca_certificate,
-        }
-        missing = ", ".join(name for name in given if not given[name])
-        raise UsageError(f"No cluster is specified. Specify a cluster directory, or the missing arguments: {missing}.")
-    epochs = None if genesis is None else KnownEpochs.load(Path(genesis))
+    directory = Path(directory)
+    genesis = _genesis_path(directory)
+    certificate = _certificate_path(directory / "clients", role)
+    sockets = _local_sockets(directory, genesis) if certificate.stem in (Role.ADMIN, Role.OPERATOR) else {}
+    config = from_files(certificate, certificate.with_suffix(".key"), directory / "ca" / "ca.crt", genesis, endpoints)
+    return replace(config, sockets=sockets)
+
+
+def from_files(
+    certificate: Path, key: Path, ca_certificate: Path, genesis: Path | None = None, endpoints: Sequence[str] = ()
+) -> ClientConfig:
+    """Build connection settings from single files, without connecting. The endpoints default to the known voters.
+
+    Raises:
+        UsageError: There is no endpoint, or one is malformed.
+        OperatorError: A file is missing, unreadable or invalid.
+    """
+    epochs = None if genesis is None else KnownEpochs.load(genesis)
     parsed_endpoints = _endpoints(endpoints, None if epochs is None else epochs.chain.latest)
-    files = CredentialFiles(Path(certificate), Path(key), Path(ca_certificate))
+    files = CredentialFiles(certificate, key, ca_certificate)
     return ClientConfig(
         endpoints=parsed_endpoints,
         certificate=files.loaded.certificate,
@@ -315,7 +302,6 @@ def resolve(
         ca_certificate=files.loaded.ca_certificate,
         genesis=None if epochs is None else epochs.chain.genesis,
         certificate_name=str(certificate),
-        sockets=sockets,
         _files=files,
         _epochs=epochs,
     )

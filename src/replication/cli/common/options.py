@@ -446,13 +446,13 @@ def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
     from replication._util.files import require_protected
     from replication.admin.hosts.health import local_address
     from replication.admin.local.local_cluster import is_executor
-    from replication.api.client import resolve
+    from replication.api.client.config import from_files
     from replication.api.local_socket import is_accessible
     from replication.node.setup.directory import check_access
 
     if is_executor(node_dir):
         require_protected(node_dir, node_dir / "genesis.json", node_dir / "ca.crt")
-        return resolve(
+        return from_files(
             endpoints=endpoints,
             certificate=node_dir / "executor.crt",
             key=node_dir / "executor.key",
@@ -461,7 +461,7 @@ def _node_dir_config(node_dir: Path, endpoints: list[str]) -> ClientConfig:
         )
     reject_options(f"{node_dir} connects only to its own node", endpoint=endpoints or None)
     checked = check_access(node_dir)
-    config = resolve(
+    config = from_files(
         endpoints=[f"{checked.config.id}={local_address(checked)}"],
         certificate=checked.node_dir.tls_certificate,
         key=checked.node_dir.tls_key,

@@ -16,10 +16,12 @@ from typing import Any
 import grpc
 import pytest
 from tests.integration.cli.fake_cluster import HEAD, FakeCluster, entry
+from tests.support.client_config import with_credentials
 from tests.support.protocol.bad_names import BAD_ACTIONS, BAD_TARGETS
 
 from replication.admin.enrollment.provision import provision_cluster
 from replication.api.client import AsyncClient, Client, ClientConfig, Endpoint, call_id, resolve, transport
+from replication.api.client.config import from_files
 from replication.api.client.transport import Transport
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.voting import ProposalInfo
@@ -394,7 +396,7 @@ def test_decision_certificate_is_verified_only_if_client_has_genesis_file(fake: 
     with pytest.raises(VerificationError):
         client.certificate("prop-0001")
     parts = fake.directory / "clients"
-    config = resolve(
+    config = from_files(
         endpoints=[f"node-1={fake.genesis.epoch.voters[0].address}"],
         certificate=parts / "viewer.crt",
         key=parts / "viewer.key",
@@ -438,7 +440,7 @@ def test_certificate_fetch_prefers_explicit_epoch_chain(client: Client, monkeypa
 def test_client_with_foreign_tls_certificate_fails_before_connecting(fake: FakeCluster, tmp_path: Path) -> None:
     provision_cluster(tmp_path / "other", nodes=1)
     other = tmp_path / "other" / "clients"
-    config = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
+    config = with_credentials(fake.directory, other / "admin.crt", other / "admin.key")
     with Client(config) as client, pytest.raises(CertificateForeignError):
         client.summary()
     assert fake.calls == []
@@ -450,7 +452,7 @@ def test_client_certificate_rejected_by_node_raises_tls_handshake_error(
     """The local check of the credentials is disabled, so that the node rejects the TLS certificate."""
     provision_cluster(tmp_path / "other", nodes=1)
     other = tmp_path / "other" / "clients"
-    config = resolve(directory=fake.directory, certificate=other / "admin.crt", key=other / "admin.key")
+    config = with_credentials(fake.directory, other / "admin.crt", other / "admin.key")
     monkeypatch.setattr(ClientConfig, "check", lambda self: None)
     with (
         Client(config, rounds=1) as client,

@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from tests.support.client_config import with_credentials
 from tests.support.protocol.certificates import issue
 
 from replication._util.errors import KeyFileError
 from replication._util.files import write_private
 from replication.admin.enrollment.provision import provision_cluster
-from replication.api.client.config import ClientConfig, Endpoint, parse_endpoint, resolve
+from replication.api.client.config import ClientConfig, Endpoint, from_files, parse_endpoint, resolve
 from replication.errors import ConnectionSettingsError, UnknownNodeError, UsageError
 from replication.protocol.crypto.roles import Role
 from replication.protocol.errors import (
@@ -50,7 +51,7 @@ def files(directory: Path, role: str = "admin") -> dict[str, Path]:
 def explicit(cluster_dir: Path, endpoints: Sequence[str] = ("node-9=localhost:9",)) -> ClientConfig:
     """Return connection settings that are built only from explicit arguments."""
     parts = files(cluster_dir)
-    return resolve(
+    return from_files(
         endpoints=endpoints, certificate=parts["certificate"], key=parts["key"], ca_certificate=parts["ca_certificate"]
     )
 
@@ -77,12 +78,9 @@ def test_explicit_client_config_needs_no_cluster_directory(cluster_dir: Path, mo
     config.check()
 
 
-def test_resolve_prefers_explicit_arguments_to_directory(cluster_dir: Path, other_dir: Path) -> None:
-    config = resolve(
-        directory=cluster_dir, endpoints=["127.0.0.1:7103", "node-9=[::1]:5"], ca_certificate=other_dir / "ca/ca.crt"
-    )
+def test_resolve_prefers_explicit_endpoints_to_directory(cluster_dir: Path) -> None:
+    config = resolve(cluster_dir, endpoints=["127.0.0.1:7103", "node-9=[::1]:5"])
     assert config.endpoints == (Endpoint("127.0.0.1:7103", "node-3"), Endpoint("[::1]:5", "node-9"))
-    assert config.ca_certificate == (other_dir / "ca" / "ca.crt").read_bytes()
 
 
 def test_config_can_be_restricted_to_one_known_voter(cluster_dir: Path) -> None:
@@ -112,23 +110,6 @@ def test_config_rotates_endpoint_list_to_start_at_given_index(cluster_dir: Path)
     ]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        ({}, "endpoints, certificate, key, ca_certificate"),
-        ({"endpoints": ["h:1"]}, ": certificate, key, ca_certificate"),
-    ],
-)
-def test_resolve_with_missing_options_names_them(arguments: dict[str, list[str]], message: str) -> None:
-    with pytest.raises(UsageError, match=message):
-        resolve(endpoints=arguments.get("endpoints", ()))
-
-
-def test_resolve_with_certificate_but_no_key_raises_usage_error(cluster_dir: Path) -> None:
-    with pytest.raises(UsageError, match="used together"):
-        resolve(directory=cluster_dir, certificate=cluster_dir / "clients" / "viewer.crt")
-
-
 def test_config_from_directory_without_role_uses_first_available_certificate(tmp_path: Path) -> None:
     directory = tmp_path / "cluster"
     provision_cluster(directory, nodes=1)
@@ -156,19 +137,24 @@ def test_config_from_directory_rejects_missing_or_empty_directory(tmp_path: Path
         ClientConfig.from_directory(tmp_path)
 
 
-def test_resolve_with_missing_file_names_the_file(cluster_dir: Path, tmp_path: Path) -> None:
+def test_config_with_missing_file_names_the_file(cluster_dir: Path, tmp_path: Path) -> None:
     with pytest.raises(ConnectionSettingsError, match=r"ca\.crt.*cluster directory"):
-        resolve(directory=cluster_dir, ca_certificate=tmp_path / "ca.crt")
+        from_files(
+            files(cluster_dir)["certificate"],
+            files(cluster_dir)["key"],
+            tmp_path / "ca.crt",
+            cluster_dir / "genesis.json",
+        )
     with pytest.raises(KeyFileError, match=r"k\.key"):
-        resolve(directory=cluster_dir, certificate=files(cluster_dir)["certificate"], key=tmp_path / "k.key")
+        with_credentials(cluster_dir, files(cluster_dir)["certificate"], tmp_path / "k.key")
 
 
-def test_resolve_rejects_world_readable_key(cluster_dir: Path, tmp_path: Path) -> None:
+def test_config_rejects_world_readable_key(cluster_dir: Path, tmp_path: Path) -> None:
     key = tmp_path / "open.key"
     shutil.copyfile(files(cluster_dir)["key"], key)
     key.chmod(0o644)
     with pytest.raises(KeyFileError, match="0644"):
-        resolve(directory=cluster_dir, certificate=files(cluster_dir)["certificate"], key=key)
+        with_credentials(cluster_dir, files(cluster_dir)["certificate"], key)
 
 
 @pytest.mark.parametrize(
@@ -210,7 +196,7 @@ def test_parse_endpoint_accepts_ipv4_and_ipv6_addresses(text: str, endpoint: End
 
 def test_config_check_rejects_certificate_from_other_ca(cluster_dir: Path, other_dir: Path) -> None:
     foreign = files(other_dir)
-    config = resolve(directory=cluster_dir, certificate=foreign["certificate"], key=foreign["key"])
+    config = with_credentials(cluster_dir, foreign["certificate"], foreign["key"])
     with pytest.raises(CertificateForeignError, match=r"admin\.crt"):
         config.check()
 
@@ -232,7 +218,7 @@ def test_config_check_rejects_expired_and_not_yet_valid_certificates(cluster_dir
 
 def test_config_check_rejects_key_that_does_not_match_certificate(cluster_dir: Path) -> None:
     clients = cluster_dir / "clients"
-    config = resolve(directory=cluster_dir, certificate=clients / "viewer.crt", key=clients / "admin.key")
+    config = with_credentials(cluster_dir, clients / "viewer.crt", clients / "admin.key")
     with pytest.raises(CertificateMalformedError, match="does not match"):
         config.check()
 
@@ -261,4 +247,4 @@ def issued(
     target = cluster_dir / "clients" / "issued.crt"
     target.write_bytes(certificate)
     write_private(cluster_dir / "clients" / "issued.key", key)
-    return resolve(directory=cluster_dir, certificate=target, key=cluster_dir / "clients" / "issued.key")
+    return with_credentials(cluster_dir, target, cluster_dir / "clients" / "issued.key")

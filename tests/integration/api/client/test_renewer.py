@@ -16,7 +16,7 @@ from tests.support.protocol.certificates import issue
 from replication._util.codec import encode_pretty
 from replication._util.files import write_file, write_private
 from replication.api import renewal
-from replication.api.client.config import ClientConfig, followed_files, resolve
+from replication.api.client.config import ClientConfig, followed_files, from_files
 from replication.api.credentials import credential_paths, read_key_pair
 from replication.api.renewal import Renewer, renewal_time
 from replication.protocol.crypto import pki
@@ -66,7 +66,7 @@ class Host:
 
     def config(self) -> ClientConfig:
         paths = self.paths
-        return resolve(
+        return from_files(
             endpoints=["n=127.0.0.1:1"],
             certificate=paths.certificate,
             key=paths.tls_key,
