@@ -27,7 +27,7 @@ from replication.api.messages.agents import (
     PendingCallInfo,
 )
 from replication.api.messages.cluster import ClusterStatus
-from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgent, SeenAgents
+from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgents
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.node.errors import NoQuorumError
 from replication.node.metrics.exporter import not_ready_reason
@@ -85,8 +85,7 @@ class AgentService:
             size = _page_size(request.page_size)
             rows = self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size + 1))
         attacks_left = partial(self._driver.core.quarantine.attacks_left, now_ms=host_time_ms())
-        seen = (SeenAgent(*row) for row in rows[:size])
-        agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in seen)
+        agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in rows[:size])
         return SeenAgents(agents, len(rows) > size)
 
     async def _describe(self, names: Sequence[str], limit: int | None) -> tuple[HeldAgent, ...]:

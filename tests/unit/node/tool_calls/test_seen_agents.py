@@ -11,8 +11,9 @@ import pytest
 from msgspec.structs import replace
 from tests.support.node.agent_views import record_calls, verdict_on
 
+from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.node.tool_calls.verdicts import seen_agents
-from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable, SeenRow
+from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 
@@ -66,7 +67,7 @@ def test_expiry_deletes_only_agents_that_have_not_called_since(table: SeenAgentT
     record_calls(table, ["old", "busy"], 1)
     record_calls(table, ["busy"], 3)
     table.expire(2)
-    assert table.page([""], "", 9) == [SeenRow("busy", 1, 3, 2, 0, 0, 0)]
+    assert table.page([""], "", 9) == [SeenAgent("busy", 1, 3, 2, 0, 0, 0)]
 
 
 def test_probe_is_not_an_agent(table: SeenAgentTable) -> None:
@@ -81,7 +82,7 @@ def test_verdict_log_after_a_kill_counts_each_verdict_once(tmp_path: Path) -> No
         log.append("gateway", ["a"], [replace(verdict_on("a/b"), number=1000)], 1)
         log.flush()
         log.append("gateway", ["a"], [replace(verdict_on("a/b", VerdictValue.DENY), number=1001)], 2)
-        assert log.agents.find(["a/b"]) == [SeenRow("a/b", 1, 1, 1, 0, 0, 0)]
+        assert log.agents.find(["a/b"]) == [SeenAgent("a/b", 1, 1, 1, 0, 0, 0)]
         copytree(tmp_path / "live", tmp_path / "killed")
     with closing(VerdictLog(tmp_path / "killed" / "log")) as log:
-        assert log.read_agents(lambda table: table.find(["a", "a/b"])) == [SeenRow("a/b", 1, 2, 1, 1, 0, 0)]
+        assert log.read_agents(lambda table: table.find(["a", "a/b"])) == [SeenAgent("a/b", 1, 2, 1, 1, 0, 0)]

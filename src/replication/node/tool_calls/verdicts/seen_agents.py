@@ -18,9 +18,10 @@ import sqlite3
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 from agent_consensus.formats.names import END_OF_NAMES, tree_key
+from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 
 MAX_SUB_AGENTS: Final = 256
@@ -54,21 +55,6 @@ SELECT name, min(first_ms), max(last_ms), sum(allow), sum(deny), sum(review), su
     WHERE position >= ? AND position < ? GROUP BY position ORDER BY position LIMIT ?
 """
 _VALUES: Final = (VerdictValue.ALLOW, VerdictValue.DENY, VerdictValue.REVIEW, VerdictValue.ERROR)
-
-
-class SeenRow(NamedTuple):
-    """The times of the first and the last verdict on an agent's calls, and the number of verdicts of each value.
-
-    `SeenAgentTable.page` and `SeenAgentTable.find` return these rows.
-    """
-
-    name: str
-    first_ms: int
-    last_ms: int
-    allow: int
-    deny: int
-    review: int
-    error: int
 
 
 @dataclass(slots=True)
@@ -162,17 +148,17 @@ class SeenAgentTable:
         for enforcer in list(self._rows):
             remaining -= self._delete_oldest(enforcer, remaining, "last_ms <= ?", expired_ms)
 
-    def page(self, prefixes: Sequence[str], after: str, limit: int) -> list[SeenRow]:
+    def page(self, prefixes: Sequence[str], after: str, limit: int) -> list[SeenAgent]:
         """Return up to `limit` agents in tree order, which follow the name `after` and start with one of `prefixes`."""
-        rows: list[SeenRow] = []
+        rows: list[SeenAgent] = []
         for prefix in sorted(map(tree_key, prefixes)):
             start = max(prefix, tree_key(rows[-1].name if rows else after) + "\x01")
             rows += self._select(start, prefix + END_OF_NAMES, limit - len(rows))
         return rows
 
-    def find(self, names: Sequence[str]) -> list[SeenRow]:
+    def find(self, names: Sequence[str]) -> list[SeenAgent]:
         """Return the agents that have exactly these names."""
         return [row for key in map(tree_key, names) for row in self._select(key, key + "\x01", 1)]
 
-    def _select(self, start: str, end: str, limit: int) -> list[SeenRow]:
-        return [SeenRow(*row) for row in self._execute(_SELECT, (start, end, limit))]
+    def _select(self, start: str, end: str, limit: int) -> list[SeenAgent]:
+        return [SeenAgent(*row) for row in self._execute(_SELECT, (start, end, limit))]

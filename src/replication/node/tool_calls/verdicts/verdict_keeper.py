@@ -31,6 +31,7 @@ from replication.api.messages.tool_calls.verdicts import (
     ListVerdictsRequest,
     LoggedVerdict,
     ProveVerdictsRequest,
+    SeenAgent,
     VerdictHistogram,
     VerdictPage,
     VerdictProofs,
@@ -48,7 +49,7 @@ from replication.node.storage.volume import MIB, Volume, delete_database
 from replication.node.tool_calls.permit_quotas import ProblemCounter
 from replication.node.tool_calls.root_proofs import root_proof
 from replication.node.tool_calls.verdicts import verdict_search
-from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable, SeenRow
+from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.node.tool_calls.verdicts.verdict_index import details_of, line_of, time_of
 from replication.node.tool_calls.verdicts.verdict_log import (
     REJECTED_ENTRY,
@@ -177,7 +178,7 @@ class VerdictKeeper:
             return QuotaUsage("verdict_log", 0, limit)
         return QuotaUsage("verdict_log", self._file.used_bytes, limit, *self._file.largest_account() or ("", ""))
 
-    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenRow]]) -> list[SeenRow]:
+    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenAgent]]) -> list[SeenAgent]:
         """Run a short query on the table of the agents that this voter has seen calling."""
         return self._file.read_agents(read) if self._path.exists() else []
 

@@ -35,10 +35,11 @@ from msgspec import MsgspecError
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
+from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.errors import StorageError
 from replication.node.errors import VerdictLogDamagedError
 from replication.node.storage.volume import file_bytes, is_damage, reporting_full_disk, sqlite_code
-from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable, SeenRow
+from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.node.tool_calls.verdicts.verdict_index import (
     RECORD,
     details_of,
@@ -700,7 +701,7 @@ class VerdictLog:
             )
             return self.agents.resize(limit // 4)
 
-    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenRow]]) -> list[SeenRow]:
+    def read_agents(self, read: Callable[[SeenAgentTable], list[SeenAgent]]) -> list[SeenAgent]:
         """Flush the log, and run a short query on the table of agents."""
         self.flush()
         with guarded(self._path, is_query=True):
