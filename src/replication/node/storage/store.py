@@ -94,7 +94,6 @@ class Store:
         proposals: The index of the proposals in `chain`.
         status_table: The status list after the last written block.
         disclosures: The evidence of proposals.
-        commits: The number of transactions committed since the database was opened.
     """
 
     def __init__(self, path: Path, genesis: Genesis, connection: sqlite3.Connection) -> None:
@@ -109,7 +108,6 @@ class Store:
         self.status_table = StatusTable(self.database)
         self.state: State = State.initial(genesis, self.proposals)
         self.counts = Counts()
-        self.commits = 0
 
     # Writing.
 
@@ -137,7 +135,6 @@ class Store:
             # The erased pages remain on disk until a WAL checkpoint. After a crash, `_restore` runs the checkpoint.
             if write.erased:
                 self.database.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-        self.commits += 1
 
     def _append(self, committed: Committed[Execution]) -> None:
         block = committed.block

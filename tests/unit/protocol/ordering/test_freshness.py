@@ -36,10 +36,11 @@ def test_idle_cluster_renews_status_list_attestations_without_disk_writes() -> N
     world.decide()
     world.host(3).crash("for good")
     world.pass_ms(LATE_FLUSH_MS + 3000)  # The cluster is idle only once the late vote is recorded.
-    writes = world.host(1).store.commits
+    statements: list[str] = []
+    world.host(1).store.database.connection.set_trace_callback(statements.append)
     began_ms = world.host(1).local_ms()
     world.until(lambda: oldest_attestation_ms(world) > began_ms + INTERVAL_MS, within_ms=2 * INTERVAL_MS + 100)
-    assert world.host(1).store.commits == writes
+    assert "COMMIT" not in statements
 
 
 def test_replica_signs_no_attestation_while_commit_is_pending() -> None:
