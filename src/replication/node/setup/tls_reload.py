@@ -138,7 +138,7 @@ class CertificateReloader:
         """Reload the TLS files at the next poll, even if they appear unchanged."""
         self._seen = ()
 
-    async def follow(self, renewed: Callable[[grpc.ChannelCredentials], Awaitable[None]]) -> None:
+    async def follow(self, renewed: Callable[[], Awaitable[None]]) -> None:
         """Renew the TLS certificate when it is due, and watch the TLS files for changes, until canceled.
 
         `renewed` is called after each valid change to the TLS certificate or the trusted CAs.
@@ -151,7 +151,7 @@ class CertificateReloader:
                     self.renewer = Renewer(checked.node_dir.path, identity, lambda: self.files.revoked)
                     stack.callback(self.renewer.start())
                 if self._reload():
-                    await renewed(self.channel_credentials())
+                    await renewed()
                 self._warn()
                 await asyncio.sleep(POLL_SECONDS)
 
