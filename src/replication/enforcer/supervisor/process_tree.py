@@ -157,26 +157,24 @@ class ProcessTree:
             OSError: The program cannot be started.
         """
         has_namespace = _unshare_pids()
-        if not self._fork_keeper():
-            self._supervise()
+        self._fork_keeper()
         self._is_init = has_namespace
         if has_namespace and not _mount_proc():
             raise OSError(ctypes.get_errno(), "cannot mount /proc in the agent's PID namespace")
         self._spawn(command, environment, user)
 
-    def _fork_keeper(self) -> bool:
-        """Fork, and return whether this process is the keeper."""
+    def _fork_keeper(self) -> None:
+        """Fork, and return only in the keeper. The calling process supervises the keeper until both exit."""
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If SIGCHLD stayed ignored, exit codes would be lost.
         self._original_mask = signal.pthread_sigmask(signal.SIG_BLOCK, BLOCKED)
         _adopt_orphans()
         self._from_supervisor, self._to_keeper = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         self._child = os.fork()
         if self._child:
-            return False
+            self._supervise()
         os.close(self._to_keeper)
         os.setsid()  # A shell's `kill -9 %1` signals a whole process group, and must not kill both processes.
         _adopt_orphans()  # A fork does not inherit the subreaper setting.
-        return True
 
     def _spawn(self, command: Sequence[str], environment: Mapping[str, str], user: User | None) -> None:
         def prepare() -> None:
