@@ -42,19 +42,24 @@ def tool_name(name: str) -> str:
 
 
 def matches(parts: list[str], tool: str) -> bool:
-    """Return whether a tool's name matches a pattern, given as the literal parts between its wildcards.
-
-    The leftmost occurrence of each part is always a valid choice, so the search never backtracks.
-    """
+    """Return whether a tool's name matches a pattern, given as the literal parts between its wildcards."""
     if len(parts) == 1:
         qualifier = tool.removesuffix(parts[0])
         return tool.endswith(parts[0]) and (not qualifier or qualifier.endswith(QUALIFIER_SEPARATORS))
-    position = _end_of_first_part(parts[0], tool)
-    end = len(tool) - len(parts[-1])
-    if not 0 <= position <= end or not tool.endswith(parts[-1]):
+    return matches_rest(parts[1:], tool, _end_of_first_part(parts[0], tool))
+
+
+def matches_rest(parts: list[str], name: str, position: int) -> bool:
+    """Return whether a name, from `position` on, matches the literal parts that follow a pattern's first wildcard.
+
+    A negative position matches nothing. The leftmost occurrence of each part is always a valid choice, so the search
+    never backtracks.
+    """
+    end = len(name) - len(parts[-1])
+    if not 0 <= position <= end or not name.endswith(parts[-1]):
         return False
-    for part in parts[1:-1]:
-        position = tool.find(part, position, end)
+    for part in parts[:-1]:
+        position = name.find(part, position, end)
         if position < 0:
             return False
         position += len(part)

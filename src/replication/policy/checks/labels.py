@@ -15,7 +15,7 @@ import re
 from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
-from agent_consensus.formats.tools import matches
+from agent_consensus.formats.tools import matches, matches_rest
 from replication._util.toml import reject_setting
 
 IP_PATTERN: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9*]++){1,3}")
@@ -120,16 +120,7 @@ def matches_name(pattern: str, name: str) -> bool:
     if "*" not in pattern:
         return name == pattern
     first, *rest = pattern.split("*")
-    position = len(first)
-    end = len(name) - len(rest[-1])
-    if position > end or not name.startswith(first) or not name.endswith(rest[-1]):
-        return False
-    for part in rest[:-1]:
-        position = name.find(part, position, end)
-        if position < 0:
-            return False
-        position += len(part)
-    return True
+    return name.startswith(first) and matches_rest(rest, name, len(first))
 
 
 def restricts(table: str, tool: str) -> bool:
