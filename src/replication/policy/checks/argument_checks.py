@@ -34,6 +34,9 @@ from replication.protocol.schema.secrets import PRIVATE_KEY, find_secrets
 COMMANDS: Final = "commands"
 """The name of the check that sends commands to review."""
 
+ARGUMENT_CHECKS: Final = (PATHS, COMMANDS, SQL)
+"""The names of the checks in this module."""
+
 _UNCHECKED: Final = Finding(
     COMMANDS, 'an argument is a command, which the policy leaves to a human unless the tool has skip = ["commands"]'
 )
@@ -122,46 +125,39 @@ class _TextArgument:
         return next((value for value in values if isinstance(value, str)), "")
 
 
-class ArgumentChecks:
-    """The checks for sensitive paths, SQL and commands. They need no transcript, and also run on reads."""
+def check_arguments(
+    tool: str,
+    arguments: Mapping[str, Any],
+    paths: SensitivePaths,
+    *,
+    reads: bool,
+    sql: Collection[str],
+    skip: Collection[str],
+    budget: Budget,
+) -> Iterator[Finding]:
+    """Check a call for sensitive paths, SQL and commands, and yield each finding once.
 
-    names: Final = (PATHS, COMMANDS, SQL)
-    """The names of the checks."""
+    These checks need no transcript, and also run on reads. A denial for a protected path counts as an attack.
 
-    def __init__(self, protected_paths: Sequence[str] = ()) -> None:
-        """Prepare the checks. A call that names one of the absolute `protected_paths`, or a file in one, is denied."""
-        self._paths = SensitivePaths(protected_paths)
+    Args:
+        tool: The name of the tool.
+        arguments: The arguments, as plain values.
+        paths: The sensitive paths, including those that the policy protects.
+        reads: Whether the tool is labeled as reading.
+        sql: The names of the arguments that are SQL.
+        skip: The names of the checks that are silenced.
+        budget: The limit on work.
 
-    def inspect(
-        self,
-        tool: str,
-        arguments: Mapping[str, Any],
-        *,
-        reads: bool,
-        sql: Collection[str],
-        skip: Collection[str],
-        budget: Budget,
-    ) -> Iterator[Finding]:
-        """Yield each finding for one call once. A denial for a protected path counts as an attack.
-
-        Args:
-            tool: The name of the tool.
-            arguments: The arguments, as plain values.
-            reads: Whether the tool is labeled as reading.
-            sql: The names of the arguments that are SQL.
-            skip: The names of the checks that are silenced.
-            budget: The limit on work.
-
-        Raises:
-            TooComplexError: The remaining arguments are too large or too deeply nested to check.
-        """
-        if all(name in skip for name in self.names):
-            return
-        seen = set()
-        for finding in _Inspection(tool, arguments, reads, sql, self._paths, budget).findings(skip):
-            if finding not in seen:
-                seen.add(finding)
-                yield replace(finding, is_attack=finding.deny and finding.check == PATHS)
+    Raises:
+        TooComplexError: The remaining arguments are too large or too deeply nested to check.
+    """
+    if all(name in skip for name in ARGUMENT_CHECKS):
+        return
+    seen = set()
+    for finding in _Inspection(tool, arguments, reads, sql, paths, budget).findings(skip):
+        if finding not in seen:
+            seen.add(finding)
+            yield replace(finding, is_attack=finding.deny and finding.check == PATHS)
 
 
 class _Inspection:

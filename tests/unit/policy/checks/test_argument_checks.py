@@ -15,20 +15,21 @@ from agent_consensus._discovery import dev_directory
 from replication.api.credentials import credential_paths
 from replication.enforcer.sidecar.tokens import TokenStore
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.checks.argument_checks import ArgumentChecks
+from replication.policy.checks.argument_checks import ARGUMENT_CHECKS, check_arguments
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.findings import Finding
+from replication.policy.checks.paths import SensitivePaths
 from replication.protocol.crypto.roles import Role
 
 VAULT = "/home/me/projects/vault"
-CHECKS = ArgumentChecks([VAULT])
+PATHS = SensitivePaths([VAULT])
 
 
 def findings_of(
     tool: str, arguments: dict[str, Any], *, reads: bool = False, skip: tuple[str, ...] = ()
 ) -> Iterator[Finding]:
     sql = {"text"} if tool == "report" else set()
-    return CHECKS.inspect(tool, arguments, reads=reads, sql=sql, skip=skip, budget=Budget())
+    return check_arguments(tool, arguments, PATHS, reads=reads, sql=sql, skip=skip, budget=Budget())
 
 
 def inspect(tool: str, arguments: dict[str, Any], **options: Any) -> tuple[Finding, ...]:
@@ -229,7 +230,7 @@ def test_commands_private_key_whose_mask_would_hide_lines_is_denied_but_no_attac
 
 def test_arguments_reason_quotes_no_argument() -> None:
     findings = inspect("run", {"command": "rm -rf /marker; marker '", "path": "~/.ssh/marker", "sql": "DROP marker"})
-    assert {finding.check for finding in findings} == set(CHECKS.names)
+    assert {finding.check for finding in findings} == set(ARGUMENT_CHECKS)
     assert not any("marker" in finding.reason for finding in findings)
     assert all("marker" in finding.value for finding in findings if finding.check != "commands")
 
@@ -245,10 +246,10 @@ def test_arguments_every_finding_is_reported_with_argument_and_value() -> None:
     assert [(finding.argument, finding.value) for finding in findings] == expected
 
 
-@pytest.mark.parametrize("skipped", CHECKS.names)
+@pytest.mark.parametrize("skipped", ARGUMENT_CHECKS)
 def test_arguments_skip_silences_only_the_named_check(skipped: str) -> None:
     findings = inspect("run", {"command": "reboot", "path": ".env", "sql": "DROP TABLE t"}, skip=(skipped,))
-    assert {finding.check for finding in findings} == set(CHECKS.names) - {skipped}
+    assert {finding.check for finding in findings} == set(ARGUMENT_CHECKS) - {skipped}
 
 
 @pytest.mark.slow
