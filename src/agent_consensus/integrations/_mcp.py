@@ -19,13 +19,13 @@ from agent_consensus.calls import ToolCall
 from agent_consensus.client import PermitClient
 from agent_consensus.errors import (
     AgentBlockedError,
-    InvalidToolCallError,
     PermitDeniedError,
     PermitError,
     PermitPendingError,
     PermitUnavailableError,
 )
 from agent_consensus.integrations._common import Enforcement
+from agent_consensus.protocol import outcome_of
 from agent_consensus.results import AgentStatus, GateResult, Permit
 
 logger = logging.getLogger(__name__)
@@ -81,13 +81,6 @@ _ATTEMPT_KEYS: Final = frozenset({
 
 _TIMEOUT_REASON: Final = re.compile(r"time[ds]?[ _-]?out|deadline", re.IGNORECASE)
 
-_OUTCOMES: Final = {
-    PermitDeniedError: "denied",
-    PermitPendingError: "pending",
-    PermitUnavailableError: "unavailable",
-    InvalidToolCallError: "invalid",
-}
-
 
 def call_of(method: str, params: object) -> tuple[str, object]:
     """Return the tool name and the arguments under which a transcript records a request."""
@@ -138,8 +131,7 @@ async def require(enforcement: Enforcement, agent: str | None = None) -> GateRes
 
 def outcome(error: PermitError) -> dict[str, Any]:
     """Return a machine-readable description of a refusal."""
-    name = next((name for kind, name in _OUTCOMES.items() if isinstance(error, kind)), "unavailable")
-    return {"outcome": name, "proposal_id": error.proposal_id, "reasons": error.reasons}
+    return {"outcome": outcome_of(error).value, "proposal_id": error.proposal_id, "reasons": error.reasons}
 
 
 def pending_text(error: PermitPendingError) -> str:
