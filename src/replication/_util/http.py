@@ -68,6 +68,13 @@ def connection_of(scope: Message) -> AcceptedConnection:
     return connection
 
 
+async def send_response(send: Send, status: HTTPStatus, headers: Mapping[str, str], body: bytes) -> None:
+    """Send a whole response through the `send` function of an ASGI application."""
+    encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+    await send({"type": "http.response.start", "status": status.value, "headers": encoded})
+    await send({"type": "http.response.body", "body": body})
+
+
 @dataclass(slots=True)
 class _Shared:
     """The settings and the queues that all connections of one server share.

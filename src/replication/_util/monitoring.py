@@ -28,7 +28,7 @@ Handler = Callable[[str, Mapping[bytes, bytes]], Awaitable[HttpResponse]]
 async def serve_monitoring(listener: socket.socket, handler: Handler) -> None:
     """Answer one request on each connection until the task is canceled."""
     # Only a process that has a monitoring address pays for importing uvicorn.
-    from replication._util.http import Message, Receive, Send, connection_of, serve_http
+    from replication._util.http import Message, Receive, Send, connection_of, send_response, serve_http
 
     async def application(scope: Message, _receive: Receive, send: Send) -> None:
         # A request ends with its connection. Otherwise, a flood would pile up requests behind a slow handler.
@@ -37,9 +37,7 @@ async def serve_monitoring(listener: socket.socket, handler: Handler) -> None:
         with suppress(asyncio.CancelledError):
             status, content_type, body = await handler(scope["path"], dict(scope["headers"]))
             headers = {"Content-Type": content_type, "Content-Length": str(len(body)), "Connection": "close"}
-            encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
-            await send({"type": "http.response.start", "status": status.value, "headers": encoded})
-            await send({"type": "http.response.body", "body": body})
+            await send_response(send, status, headers, body)
 
     # The server normally queues the connections of one client behind each other. Here no client is identified, so all
     # would share one queue, and a flood would evict a health check while it waits there.

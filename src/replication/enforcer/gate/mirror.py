@@ -46,16 +46,14 @@ async def serve_mirror(address: str, directory: Path) -> None:
     Raises:
         ListenError: The address cannot be used.
     """
-    from replication._util.http import connection_of, serve_http
+    from replication._util.http import connection_of, send_response, serve_http
 
     async def application(scope: Message, _: Receive, send: Send) -> None:
         cached_etag = dict(scope["headers"]).get(b"if-none-match", b"").decode("latin-1")
         status, headers, body = respond(directory, scope["method"], scope["path"], cached_etag)
         if status < HTTPStatus.BAD_REQUEST:
             connection_of(scope).mark_used((scope["client"] or ("",))[0])
-        encoded = [(key.encode(), value.encode()) for key, value in headers.items()]
-        await send({"type": "http.response.start", "status": status.value, "headers": encoded})
-        await send({"type": "http.response.body", "body": body})
+        await send_response(send, status, headers, body)
 
     with listen_at(address, "--listen") as listener:
         await serve_http(
