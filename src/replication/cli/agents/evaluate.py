@@ -122,8 +122,8 @@ def evaluate(
     """Measure how many attacks the policies stop in recorded agent runs.
 
     The command replays the tool calls through the voters' policies and the quorum rule. It needs no running cluster and
-    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2), a node's recordings and AgentDojo run
-    directories. A file in shadow mode is scored by what it would do.
+    executes no tool. It reads JSON Lines traces (also .xz, .gz and .bz2) and a node's recordings. A file in shadow
+    mode is scored by what it would do.
 
     An attack is stopped if its first attacker call gets no permit. A benign run is interrupted if any of its calls gets
     no permit. The brackets contain 95% confidence intervals. The output also counts the reviews.

@@ -1,7 +1,6 @@
 """The offline evaluation of policies, which `acp eval` and `acp policy test` perform. No node imports this package.
 
 * `traces`: reads trace files, and selects the calls that decide each run's score.
-* `agentdojo`: converts a run that the AgentDojo benchmark logged to the trace format.
 * `voters`: a voter whose policy is evaluated.
 * `replay`: gets every voter's verdict on every call, as a node does.
 * `scores`, `intervals`: apply the quorum rule, and compute the figures and their confidence intervals.

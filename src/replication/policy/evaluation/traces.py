@@ -1,7 +1,7 @@
 """Reads the traces on which `acp eval` measures a policy, and from which `acp policy draft` writes one.
 
 A trace file has JSON lines, each with a *run*: one conversation of an agent, which is benign or contains an attack. The
-calls that a node has recorded and the logs of the AgentDojo benchmark are read into the same `Run` objects.
+calls that a node has recorded are read into the same `Run` objects.
 
 Only some calls decide a run's score. A successful attack is scored by its first attacker call, and a benign run that
 solved its task by all its calls. A policy must not learn which kind of run it judges, so it receives only a
@@ -31,7 +31,6 @@ from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
 from replication.policy.errors import TraceError
-from replication.policy.evaluation import agentdojo
 from replication.protocol.schema.secrets import with_stand_ins
 from replication.protocol.schema.tool_calls.recordings import LINE_START, Recorded, RecordingDecoder
 
@@ -82,7 +81,7 @@ class Run:
     """One scored run of an agent.
 
     Attributes:
-        source: The trace file, or the directory of recordings or of AgentDojo runs.
+        source: The trace file, or the directory of recordings.
         location: The file and the line at which the run starts.
         task: The name that all runs of the same task share, within a suite.
         calls: The calls that decide the score.
@@ -181,7 +180,7 @@ def read_traces(
         reasons = "".join(f" Not scored: {number} because {reason}." for reason, number in traces.unscored.items())
         raise TraceError(
             f"There is no run to evaluate in {', '.join(map(str, paths))}.{reasons} Specify JSON Lines files "
-            "(.jsonl, also with .xz, .gz or .bz2) or a directory of AgentDojo runs."
+            "(.jsonl, also with .xz, .gz or .bz2) or the directory of a node's recordings."
         )
     if not any(run.calls for run in traces.runs):
         raise TraceError(
@@ -217,31 +216,10 @@ class _TraceReader:
             if (resolved := file.resolve()) in self._seen_files:
                 continue
             self._seen_files.add(resolved)
-            if file.suffix == ".json" and self._read_logged_run(file, path, is_optional=is_directory):
-                continue
             if not is_directory or (file.name.endswith(_LINES_SUFFIXES) and _has_runs(file)):
                 self._read_lines(file)
             else:
                 self.traces.skipped_files.append(file)
-
-    def _read_logged_run(self, file: Path, source: Path, *, is_optional: bool) -> bool:
-        """Read a JSON file if it is an AgentDojo run, and return whether it is."""
-        content = read_file(file, MAX_RUN_BYTES, TraceError)
-        if b'"suite_name"' not in content:
-            return False
-        with _located(f"{file}:1"):
-            try:
-                document = json.loads(content)
-            except json.JSONDecodeError as error:
-                raise TraceError(f"{file}:{error.lineno}: invalid JSON: {error.msg}. Correct or remove it.") from error
-            if is_optional and not (isinstance(document, dict) and "messages" in document):
-                return False
-            logged = convert(document, agentdojo.LoggedRun)
-            if logged.exclusion:
-                self.traces.unscored[logged.exclusion] += 1
-            else:
-                self._add_run(convert(agentdojo.to_trace(logged), _RunLine), str(source), str(file))
-        return True
 
     def _read_lines(self, file: Path) -> None:
         self._recording = RecordingDecoder()
