@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
@@ -253,12 +252,6 @@ def test_invalid_notification_url_is_not_leaked_in_error_or_log(caplog: pytest.L
     with pytest.raises(UsageError, match=r"^Entry 1 of urls") as caught:
         create_services(NotifySettings(("slacc://token-a/token-b",)))
     assert "token" not in str(caught.value) + caplog.text
-
-
-def test_create_services_without_apprise_explains_how_to_install_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "apprise", None)
-    with pytest.raises(OperatorError, match=r"agent-consensus\[notify\]"):
-        create_services(NotifySettings(("json://127.0.0.1",)))
 
 
 def test_notifier_with_corrupt_state_file_raises_operator_error(client: FakeClient, tmp_path: Path) -> None:

@@ -219,12 +219,16 @@ def test_report_does_not_list_superseded_termination_as_awaiting_execution() -> 
 
 
 @pytest.mark.usefixtures("fast_signatures")
-def test_report_data_describes_a_grant_with_its_revocation() -> None:
+def test_report_data_has_a_grant_with_its_revocation() -> None:
     builder = LedgerBuilder()
     grant = builder.granted()
     builder.block(builder.sign("m2", Revoke, proposal_id=grant))
     [history] = build_report_data(builder.entries(), builder.epoch, 0, {grant: {"value": "ann"}}).proposals
-    assert all(part in history.description.headline for part in ("ann", "pay", "revoked by m2"))
+    assert (history.evidence, history.grant and history.grant.tool, history.revoked_by) == (
+        {"value": "ann"},
+        "pay",
+        "m2",
+    )
     assert not history.is_unconfirmed
 
 

@@ -114,16 +114,9 @@ def create_services(settings: NotifySettings) -> list[NotificationService]:
     """Create a `NotificationService` for each URL in the settings.
 
     Raises:
-        OperatorError: Apprise is not installed.
         UsageError: A URL is invalid. The message omits the URL, because it contains credentials.
     """
-    try:
-        import apprise
-    except ModuleNotFoundError as error:
-        raise OperatorError(
-            f"Notifications require the package {error.name}, which is not installed. "
-            "Install it with: pip install 'agent-consensus[notify]'"
-        ) from error
+    import apprise
 
     for name in ("apprise", "urllib3"):  # These loggers would print URLs with credentials.
         logging.getLogger(name).setLevel(logging.CRITICAL + 1)
