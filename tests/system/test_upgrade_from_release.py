@@ -9,17 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from tests.support.environment import NOT_RUN, program
+from tests.support.last_release import extract_last_release
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
-from tests.system.test_upgrade import ROOT, start
+from tests.system.test_upgrade import start
 
 from replication.admin.local.local_cluster import ACP
 from replication.consensus.model import Decision
 from replication.protocol.verify.genesis_file import load_genesis
 
 pytestmark = [pytest.mark.cluster, pytest.mark.external, pytest.mark.slow]
-
-RELEASE_COMMIT = "c2212a20"
 
 RULES = '[[proposal]]\nwhen = "true"\nvote = "approve"\nreason = "test"\n'
 
@@ -35,11 +33,7 @@ async def vote(proposal):
 @pytest.fixture
 def old(tmp_path: Path) -> dict[str, str]:
     """Return the environment in which `acp` is that of release 0.4.0."""
-    archive = tmp_path / "release.tar"
-    command = [program("git"), "-C", str(ROOT), "archive", "-o", str(archive), RELEASE_COMMIT, "src"]
-    if subprocess.run(command, check=False).returncode:
-        pytest.skip(f"{NOT_RUN}this clone lacks the commit of release 0.4.0")
-    subprocess.run([program("tar"), "-xf", archive, "-C", tmp_path], check=True)
+    extract_last_release(tmp_path, "src")
     return {**os.environ, "PYTHONPATH": str(tmp_path / "src")}
 
 

@@ -7,6 +7,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -70,7 +71,16 @@ class Cache:
             self._ensure(self.programs, [str(self.programs), *CONDA_PACKAGES], self._install_programs)
             self._ensure(self.base, base_inputs, self._install_base)
             self._ensure(self.host, [*base_inputs, *HOST_PACKAGES], self._install_host)
-            self._ensure(self.wheels, [REQUIREMENTS], self._download_wheels)
+            self._ensure(self.wheels, [REQUIREMENTS], partial(self._download_wheels, REQUIREMENTS))
+
+    def add_wheels(self, requirements: str) -> None:
+        """Add the wheels of another lock file, such as that of the last release. Running labs serve them at once."""
+        # The stamp lies among the wheels, so that it disappears whenever `prepare` replaces them.
+        stamp = self.wheels / f"{hashlib.sha256(requirements.encode()).hexdigest()}.stamp"
+        with locked(self.directory / "lock"):
+            if not stamp.exists():
+                self._download_wheels(requirements)
+                stamp.touch()
 
     def _ensure(self, part: Path, inputs: list[str], create: Callable[[], None]) -> None:
         """Create a part unless its stamp shows that it was completely created from the same inputs."""
@@ -108,13 +118,13 @@ class Cache:
         command = [*PRIVATE_MOUNTS, f"--root={self.host}", "/bin/sh", "-ec", INSTALL_PACKAGES, "-", *HOST_PACKAGES]
         _download("Docker, containerd, etcd and systemd from Debian", *command)
 
-    def _download_wheels(self) -> None:
+    def _download_wheels(self, requirements: str) -> None:
         # pip evaluates the markers in a lock file for its own interpreter, so it needs the hosts' Python version.
         pip = [str(self.programs / "bin" / "python"), "-m", "pip", "download", "--no-cache-dir"]
         options = ["--only-binary=:all:", "--require-hashes", f"--dest={self.wheels}"]
-        requirements = self.wheels.with_suffix(".txt")
-        requirements.write_text(REQUIREMENTS, encoding="utf-8")
-        _download("the locked wheels", *pip, *options, f"--requirement={requirements}")
+        file = self.wheels.with_suffix(".txt")
+        file.write_text(requirements, encoding="utf-8")
+        _download("the locked wheels", *pip, *options, f"--requirement={file}")
 
 
 def _download(description: str, *command: str) -> None:
