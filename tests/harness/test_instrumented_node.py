@@ -55,7 +55,7 @@ import time
 from acp_harness.simulation.signatures import fast_signatures
 from replication._util.codec import encode
 from replication.protocol.schema.genesis import parse_genesis
-from replication.node.storage.database import Store, Write
+from replication.node.storage.store import Store, Write
 from replication.protocol.ordering.safety_rules import SafetyState
 with fast_signatures():
     store = Store.open(control.path / 'ledger.db', parse_genesis((control.path / 'genesis.json').read_bytes()))

@@ -31,16 +31,20 @@ from replication.cli.audit.audit_verify import _report
 from replication.cli.audit.verify import verify
 from replication.errors import PeerError, UnavailableError, VerificationError
 from replication.node.core.state_machine import Core, Fetch
+from replication.node.errors import StoreDamagedError
 from replication.node.storage.archives import archive_name
 from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.checkpoints import next_checkpoint
 from replication.node.storage.state_transfer import Installer, state_lines
+from replication.node.storage.store import Store, Write
 from replication.protocol.ledger.application import VotingApplication
+from replication.protocol.ordering.replica import Replica
 from replication.protocol.schema.blocks import Prepare
 from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.protocol.verify.copies import LogCopy, Replays
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import Export
 from replication.protocol.verify.tool_calls.permits import LogExcerpt, PermitAudit, RootProof
 from replication.ui.console import verifier_main
@@ -300,8 +304,8 @@ def test_checkpoint_approval_by_the_first_key_needs_the_log_or_more_than_f_voter
     install("x1")
 
 
-@pytest.mark.parametrize("approver", ["genuine", "first key", "first key in a later block"])
-def test_backup_is_replayed_only_if_its_own_blocks_approved_its_checkpoint(approver: str, tmp_path: Path) -> None:
+def with_approval(approver: str) -> tuple[LedgerBuilder, list[bytes]]:
+    """Return a ledger that has grown after a checkpoint, and that checkpoint's state with the approval of `approver`."""
     genuine, forger = founded(), founded()
     for builder in genuine, forger:
         builder.decide("quarantine", "early")
@@ -309,19 +313,46 @@ def test_backup_is_replayed_only_if_its_own_blocks_approved_its_checkpoint(appro
     forger.now_ms += 1
     for _ in range(50 * ("later" in approver)):
         forger.block()
+    if "epoch" in approver:
+        forger.change(Add(forger.voter("x1")))
     forger.change(checkpoint)
     archive_all(genuine)
     grow(genuine)
-    lines = list(backups._stored_lines(genuine.store))
+    lines = list(state_lines(genuine.store, checkpoint.height))
     if approver != "genuine":
-        lines[0] = encode(next_checkpoint(forger.store))
-    header = backups._BackupHeader(genuine.genesis.raw.decode(), genuine.height, 1, checkpoint.height)
-    file = saved(tmp_path / "backup", b"\n".join([encode(header), b"", *lines, b""]))
+        lines[:1] = map(encode, [*known_epochs(forger).proofs, next_checkpoint(forger.store)])
+    return genuine, lines
+
+
+APPROVERS = ["genuine", "first key", "first key in a later block", "first key in a later epoch"]
+
+
+@pytest.mark.parametrize("approver", APPROVERS)
+def test_backup_is_replayed_only_if_its_own_blocks_approved_its_checkpoint(approver: str, tmp_path: Path) -> None:
+    genuine, state = with_approval(approver)
+    base = genuine.store.chain.base.height
+    blocks = [encode(part) for item in genuine.committed[base:] for part in (item.block, item.certificate)]
+    header = backups._BackupHeader(genuine.genesis.raw.decode(), genuine.height, 1, base)
+    file = saved(tmp_path / "backup", b"\n".join([encode(header), b"", *state, *blocks, b""]))
     with (
-        nullcontext() if approver == "genuine" else pytest.raises(BackupError, match="approved its checkpoint"),
+        nullcontext() if approver == "genuine" else pytest.raises(BackupError, match="contradicts the approval"),
         backups.replayed(file, genuine.genesis, tmp_path / "ledger.db") as store,
     ):
         assert store.state.height == genuine.height
+
+
+@pytest.mark.parametrize("approver", APPROVERS)
+def test_node_unaware_of_the_growth_stores_no_later_epoch_on_a_forged_state(approver: str) -> None:
+    genuine, state = with_approval(approver)
+    fetched = new_store(genuine)
+    Installer(fetched, EpochChain(genuine.genesis), fetched.chain.head()[0], "m1").add(state)
+    store = Store.attach(fetched.database.connection, genuine.genesis)
+    replica = Replica("", genuine.genesis.cluster, FastKey("x3"), VotingApplication(store.state), store.restored(""))
+    with nullcontext() if approver == "genuine" else pytest.raises(StoreDamagedError):
+        for item in genuine.committed[store.state.height :]:
+            replica.receive_committed("x1", item.block, item.certificate, 0)
+            store.write(Write(replica.take_output().committed))
+    assert store.state.epoch.n == (4 if approver == "genuine" else 1)
 
 
 class NewNode:

@@ -239,6 +239,20 @@ def test_restore_of_a_file_name_that_leaves_the_directory_writes_nothing(
     assert list(parent.iterdir()) == []
 
 
+def test_restore_settings_writes_only_settings_and_policy(setup: BackupSetup, tmp_path: Path) -> None:
+    restore_settings(with_file(setup, "restored-settings/.profile", "marker"), tmp_path / "home", lambda: PASSPHRASE)
+    assert {path.name for path in (tmp_path / "home").iterdir()} == {"settings.toml", "policy"}
+
+
+def test_restore_quotes_the_pins_of_a_forged_backup_in_its_advice(
+    setup: BackupSetup, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_private(passphrase := tmp_path / "passphrase", PASSPHRASE.encode())
+    forged = with_file(setup, "pins.json", '{"alice": "0; touch marker"}')
+    main(["node", "restore", str(forged), f"--node-dir={tmp_path}/new", f"--passphrase-file={passphrase}"])
+    assert "acp node pin alice '0; touch marker'" in capsys.readouterr().err
+
+
 def test_restore_settings_keeps_the_policy_token_of_release_0_4_private(setup: BackupSetup, tmp_path: Path) -> None:
     restore_settings(with_file(setup, "restored-settings/policy.token", "secret"), tmp_path, lambda: PASSPHRASE)
     token = tmp_path / "policy.token"

@@ -32,6 +32,7 @@ import datetime as dt
 import glob
 import json
 import os
+import re
 import secrets
 import shutil
 import time
@@ -63,7 +64,7 @@ from replication.admin.errors import BackupError
 from replication.admin.hosts.health import local_channel
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
-from replication.node.errors import NodeDirectoryInUseError
+from replication.node.errors import NodeDirectoryInUseError, StoreDamagedError
 from replication.node.runtime.peers import fetching
 from replication.node.setup.config import (
     TABLES,
@@ -95,7 +96,7 @@ from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.blocks import Block, Header
+from replication.protocol.schema.blocks import Block
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.genesis import Genesis, parse_genesis, require_protocol
 from replication.protocol.schema.signatures import QuorumCertificate
@@ -109,6 +110,9 @@ TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
 """The secret for a policy server, which a backup of release 0.4 can have."""
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
+
+_SETTINGS_NAME: Final = re.compile(rf"{_SETTINGS_COPY}(settings\.toml|policy\.token|policy/.+)")
+"""The files of that copy. A forged backup could have others, such as a shell's profile for root's home directory."""
 
 _PINS: Final = "pins.json"
 """The name under which a backup lists the keys that were pinned. No restore writes it."""
@@ -330,7 +334,7 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
         contents = {
             directory / name.removeprefix(_SETTINGS_COPY): text.encode()
             for name, text in files.items()
-            if name.startswith(_SETTINGS_COPY)
+            if _SETTINGS_NAME.fullmatch(name)
         }
         if not contents:
             raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
@@ -467,7 +471,8 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
     """
     Store.create(target, genesis, SafetyState(0, secrets.token_hex(32)))
     with contextlib.closing(Store.open(target, genesis)) as store:
-        approval = _install_state(file, stream, store) if header.checkpoint else None
+        if header.checkpoint:
+            _install_state(file, stream, store)
         height = header.height
         application = VotingApplication(store.state)
         replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
@@ -480,17 +485,11 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
                 replica.receive_committed(
                     "the backup", decode(block[:-1], Block), decode(certificate[:-1], QuorumCertificate), 0
                 )
-            except PeerError as error:
+                store.write(Write(replica.take_output().committed))
+            except (PeerError, StoreDamagedError) as error:
                 raise BackupError(
                     f"Block {number} of {height} in backup {file} failed verification: {error}"
                 ) from error
-            store.write(Write(replica.take_output().committed))
-        # The first voter could otherwise approve a false state, and continue it with the genuine blocks.
-        if approval is not None and not _has_block(store, approval):
-            raise BackupError(
-                f"Backup {file} lacks the block that approved its checkpoint, so its state may be forged. Use another "
-                "backup, or start the node without a database. Nothing was changed."
-            )
         epoch = store.state.epoch
     if stream.read(1):
         raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")
@@ -499,19 +498,12 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
     return epoch
 
 
-def _install_state(file: Path, stream: BinaryIO, store: Store) -> Header:
-    """Install the state of a backup's checkpoint, and return the header of the block that claims to approve it."""
+def _install_state(file: Path, stream: BinaryIO, store: Store) -> None:
     installer = Installer(store, EpochChain(store.genesis), store.chain.head()[0])
     try:
         installer.add(iter(lambda: None if installer.is_complete else stream.readline(MAX_LINE_BYTES), None))
     except VerificationError as error:
         raise BackupError(f"The checkpoint in backup {file} failed verification: {error}") from error
-    return installer.approval
-
-
-def _has_block(store: Store, header: Header) -> bool:
-    is_replayed = store.chain.base.height < header.height <= store.state.height
-    return is_replayed and store.chain.block(header.height)[0].header == header
 
 
 def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:

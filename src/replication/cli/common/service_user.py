@@ -117,7 +117,10 @@ def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -
         scratch.deliver()
         outside = [str(path) for path in scratch.uncopied if not path.is_relative_to(STATE_DIR / user)]
         if code == 8 and outside:  # ExitCode.OPERATOR, whose module imports this one
-            note(f"The command ran as the user {user}, which needs access to {' and '.join(outside)}.")
+            note(
+                f"The command ran as the user {user}, which needs access to {' and '.join(outside)}. Root passes on "
+                "only single files from its own directories, or from those of the user who has run sudo."
+            )
         return code
     finally:
         if os.getpid() == root_process:

@@ -392,7 +392,7 @@ def _pin_commands(keys: Mapping[str, str], node_dir: str) -> Iterator[str]:
     if keys:
         yield "The backup's pinned keys were not restored. Pin each key again only if you still trust it:"
     for name, digest in keys.items():
-        yield f"  acp node pin {shell_quote(name)} {digest} --node-dir {shell_quote(node_dir)}"
+        yield f"  acp node pin {shell_quote(name)} {shell_quote(digest)} --node-dir {shell_quote(node_dir)}"
 
 
 def _passphrase(file: Path | None, *, new: bool) -> str:

@@ -124,11 +124,6 @@ class Installer:
         """Whether the store now starts at the verified checkpoint."""
         return self._verifier.is_complete
 
-    @property
-    def approval(self) -> Header:
-        """The header of the block that claims to have approved the checkpoint, once its proof has been read."""
-        return self._verifier.decision.commit.record.header
-
     def add(self, lines: Iterable[bytes]) -> None:
         """Install the next lines.
 
@@ -171,9 +166,9 @@ class Installer:
 
     def _check_decision(self) -> None:
         self._known.copy().learn(self._verifier.epoch_chain)
-        self._known.check_block(self.approval)
-        self._known.report(self._source, [self.approval])
-        is_proven = self._known.is_proven(self.approval)
+        self._known.check_block(self._verifier.decision.commit.record.header)
+        self._known.report(self._source, [self._verifier.decision.commit.record.header])
+        is_proven = self._known.is_proven(self._verifier.decision.commit.record.header)
         require(is_proven, "few voters approved the checkpoint, so further voters must offer the same one")
         self._verifier.epoch_chain.check_block(self._after)
         # Otherwise a faulty peer could restart a node again and again with a genuine, old checkpoint.

@@ -15,13 +15,14 @@ import sqlite3
 from collections import Counter
 from copy import copy
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Final, Self
 
 from replication._util.codec import decode, encode
 from replication._util.files import sync_directory
 from replication.consensus.analysis import AgreementCounts
-from replication.node.errors import StoreError, StoreMissingError
+from replication.node.errors import StoreDamagedError, StoreError, StoreMissingError
 from replication.node.storage.audit_chain import Base, Section, StoredChain, genesis_entry, genesis_header
 from replication.node.storage.database import Database
 from replication.node.storage.evidence import Disclosures
@@ -35,11 +36,12 @@ from replication.protocol.ledger.state import SNAPSHOT_FIELDS, FinishedProposals
 from replication.protocol.ordering.messages import check_certificate
 from replication.protocol.ordering.replica import Committed, Restored
 from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.blocks import Block, Commit
+from replication.protocol.schema.blocks import Block, Commit, Header
 from replication.protocol.schema.evidence import SaltedDigest
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.status_list import EMPTY, StatusList
 from replication.protocol.verify.checkpoint import SnapshotPart
+from replication.protocol.verify.epochs import EpochProof
 
 SNAPSHOT_BLOCKS: Final = 256
 """The maximum number of blocks between two snapshots, and therefore the maximum that startup replays."""
@@ -118,7 +120,7 @@ class Store:
 
         Raises:
             StoreError: The disk failed.
-            StoreDamagedError: The database is corrupt.
+            StoreDamagedError: The database is corrupt, or a block exposes its checkpoint as forged.
             InvariantError: A block does not follow the last stored block.
         """
         with self.database.write_lock, self.database.stopping_on_error():
@@ -139,6 +141,7 @@ class Store:
     def _append(self, committed: Committed[Execution]) -> None:
         block = committed.block
         execution = committed.execution
+        self._check_claims(block.header)
         self.chain.append(committed)
         self.proposals.add_block(execution.state)
         self.status_table.write(execution.state.status_list, execution.base.status_list)
@@ -154,6 +157,26 @@ class Store:
         crosses_entry_limit = execution.size // SNAPSHOT_ENTRIES > execution.base.size // SNAPSHOT_ENTRIES
         if crosses_entry_limit or block.height % SNAPSHOT_BLOCKS == 0:
             self.hard_state.write({"snapshot": encode(snapshot_of(self.state, self.counts))})
+
+    def _check_claims(self, header: Header) -> None:
+        """Check that a block leads to the blocks with which the checkpoint has proved its approval (PROTOCOL.md §19).
+
+        A node that does not know of the cluster's growth accepts a state that the first voter has approved alone. The
+        genuine blocks continue such a state, so only a comparison with the forged approval exposes it. The voters are
+        compared too, or else the forger could claim an approval at a height that the log never reaches.
+        """
+        claimed = next((item for item in self._claimed_blocks if item.height >= header.height), header)
+        if claimed.voters != header.voters or (claimed.height == header.height and claimed != header):
+            raise StoreDamagedError(
+                f"Block {header.height} contradicts the approval of the checkpoint from which {self.path} started, so "
+                "retired keys have forged one of them. Restore the node from a backup with the current voters."
+            )
+
+    @cached_property
+    def _claimed_blocks(self) -> list[Header]:
+        """The headers of the blocks that the checkpoint's proofs name: the ends of epochs and the approval."""
+        proofs = (decode(line, EpochProof) for line in self.chain.state_lines(Section.PROOFS, Section.SNAPSHOT))
+        return sorted((proof.commit.record.header for proof in proofs), key=lambda header: header.height)
 
     # Opening and closing.
 
