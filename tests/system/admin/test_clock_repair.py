@@ -136,6 +136,9 @@ def test_repair_after_a_wrong_clock_at_boot_and_a_restart_restores_service(clust
 def test_false_time_in_no_block_is_forgotten_when_the_nodes_restart(cluster: Cluster) -> None:
     up(cluster)
     gate = Gate.from_directory(cluster.directory)
+    # A coordinator that is slow to start is replaced, and the block of that change must not get the false time.
+    cluster.wait_for_all_votes(cluster.decide("other"))
+    cluster.settle()
     set_clocks(cluster, 1)
     until(lambda: not gate.check_all().allowed, "a quorum has attested the false time")
     cluster.acp("down")

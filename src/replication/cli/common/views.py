@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
+from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.api.client import Client
@@ -134,7 +135,7 @@ def render_proposal(
             status.receipt_signer(item.executor_id, membership),
             item.outcome,
             ago(item.executed_ms),
-            _truncate(item.detail),
+            truncate_text(item.detail, MAX_DETAIL),
         )
         for item in proposal.receipts
     ]
@@ -230,10 +231,6 @@ def list_row(proposal: ProposalInfo) -> tuple[object, ...]:
 def ago(time_ms: int) -> str:
     """Format a Unix time in milliseconds as relative text such as "4 min ago", or as an empty string for 0."""
     return status.ago(time_ms, host_time_ms()) if time_ms else ""
-
-
-def _truncate(detail: str) -> str:
-    return detail if len(detail) <= MAX_DETAIL else f"{detail[:MAX_DETAIL]}..."
 
 
 def _format_votes(proposal: ProposalInfo) -> str:
