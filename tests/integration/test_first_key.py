@@ -9,13 +9,16 @@ import json
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
+from hashlib import sha256
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from tests.support.protocol.checkpoints import archive_all, new_store, prepare
-from tests.support.protocol.ledger_builder import LedgerBuilder, grow, known_epochs
+from msgspec import Raw
+from msgspec.structs import replace
+from tests.support.protocol.checkpoints import archive_all, installed, new_store, prepare
+from tests.support.protocol.ledger_builder import LedgerBuilder, certify, grow, known_epochs
 
 from acp_harness.simulation.signatures import FastKey
 from replication._util.codec import decode, encode
@@ -37,14 +40,16 @@ from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.checkpoints import next_checkpoint
 from replication.node.storage.state_transfer import Installer, state_lines
 from replication.node.storage.store import Store, Write
+from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.schema.blocks import Prepare
 from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.tool_calls.commands import VerdictRoot
+from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, SnapshotPart, StateLine, kept_length
 from replication.protocol.verify.copies import LogCopy, Replays
-from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.export import Export
 from replication.protocol.verify.tool_calls.permits import LogExcerpt, PermitAudit, RootProof
 from replication.ui.console import verifier_main
@@ -353,6 +358,36 @@ def test_node_unaware_of_the_growth_stores_no_later_epoch_on_a_forged_state(appr
             replica.receive_committed("x1", item.block, item.certificate, 0)
             store.write(Write(replica.take_output().committed))
     assert store.state.epoch.n == (4 if approver == "genuine" else 1)
+
+
+@pytest.mark.parametrize("trick", ["none", "later kept block", "later voters", "later height"])
+def test_state_that_would_skip_the_comparison_with_its_approval_is_refused(trick: str) -> None:
+    genuine, forger = founded(), founded()
+    for builder in genuine, forger:
+        builder.decide("quarantine", "early", reject=True)
+    archive_all(forger)
+    grow(genuine)
+    proof, first, *rest = (decode(line, StateLine) for line in state_lines(forger.store, 1))  # type: ignore[arg-type, var-annotated]
+    snapshot = json.loads(first.text)
+    if trick == "later voters":
+        snapshot["state"]["epoch"] = json.loads(encode(genuine.epoch))
+    snapshot["state"]["height"] += trick == "later height"
+    if trick == "later kept block":
+        later = genuine.committed[1]
+        rest[-2:-2] = (
+            KeptBlock(later.block.hash, len(later.execution.entries), ()),
+            ExportedBlock((), later.certificate),
+        )
+    content = [SnapshotPart(encode(snapshot).decode()), *rest]
+    signed = b"".join(encode(line) for line in content if not isinstance(line, ExportedBlock))
+    length = len(signed) + sum(kept_length(line.entries) for line in content if isinstance(line, ExportedBlock))
+    checkpoint = replace(proof.checkpoint, state=sha256(signed).hexdigest(), length=length)
+    entry = replace(proof.entry, data=replace(proof.entry.data, change=Raw(encode(checkpoint))))
+    root = merkle_root([bytes.fromhex(entry.hash)]).hex()
+    header = replace(proof.commit.record.header, entries=root, size=entry.sequence + 1)
+    approval = EpochProof(certify(header, forger.epoch, forger.keys), entry, 0, 1, ())
+    with nullcontext() if trick == "none" else pytest.raises(VerificationError, match="than (the|its) checkpoint"):
+        installed(genuine, list(map(encode, [approval, *content])))
 
 
 class NewNode:

@@ -239,8 +239,9 @@ def test_restore_of_a_file_name_that_leaves_the_directory_writes_nothing(
     assert list(parent.iterdir()) == []
 
 
-def test_restore_settings_writes_only_settings_and_policy(setup: BackupSetup, tmp_path: Path) -> None:
-    restore_settings(with_file(setup, "restored-settings/.profile", "marker"), tmp_path / "home", lambda: PASSPHRASE)
+@pytest.mark.parametrize("name", [".profile", "policy.token"], ids=["forged", "secret of release 0.4"])
+def test_restore_settings_writes_only_settings_and_policy(setup: BackupSetup, tmp_path: Path, name: str) -> None:
+    restore_settings(with_file(setup, f"restored-settings/{name}", "marker"), tmp_path / "home", lambda: PASSPHRASE)
     assert {path.name for path in (tmp_path / "home").iterdir()} == {"settings.toml", "policy"}
 
 
@@ -251,12 +252,6 @@ def test_restore_quotes_the_pins_of_a_forged_backup_in_its_advice(
     forged = with_file(setup, "pins.json", '{"alice": "0; touch marker"}')
     main(["node", "restore", str(forged), f"--node-dir={tmp_path}/new", f"--passphrase-file={passphrase}"])
     assert "acp node pin alice '0; touch marker'" in capsys.readouterr().err
-
-
-def test_restore_settings_keeps_the_policy_token_of_release_0_4_private(setup: BackupSetup, tmp_path: Path) -> None:
-    restore_settings(with_file(setup, "restored-settings/policy.token", "secret"), tmp_path, lambda: PASSPHRASE)
-    token = tmp_path / "policy.token"
-    assert (token.read_text(), token.stat().st_mode & 0o077) == ("secret", 0)
 
 
 def test_restore_reports_an_expired_tls_certificate(

@@ -285,6 +285,20 @@ def test_restore_of_a_later_voter_refuses_a_log_that_the_first_key_signed_alone(
     assert main(["node", "restore", str(genuine), "--node-dir", str(site.node_dir.path)]) == ExitCode.OK
 
 
+def test_restore_of_a_later_voter_that_knows_only_the_first_needs_the_later_epochs(site: Site) -> None:
+    configure(site.node_dir.path, id="x1")
+    site.lose("data")
+    command = ["node", "restore", str(site.backup), "--node-dir", str(site.node_dir.path)]
+    assert main(command) == ExitCode.OPERATOR
+    with closing(Store.open(site.root / "snapshot/data/ledger.db", site.genesis)) as store:
+        ledger = LedgerBuilder(genesis=site.genesis, keys=site.keys, store=store)
+        ledger.now_ms, ledger._requests = store.state.floor_ms, site.requests
+        ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter("x1")))
+        ledger.block(ledger.rejoin("x1"))
+        (site.node_dir.path / EPOCHS_FILE).write_bytes(known_epochs(ledger).text)
+    assert main(command) == ExitCode.OK
+
+
 def test_restore_of_a_running_node_is_refused(site: Site) -> None:
     with open_node_dir(site.node_dir.path):
         before = site.files()

@@ -14,7 +14,6 @@ from typing import Any, NoReturn
 
 import pytest
 
-from replication._util.host import systemd
 from replication.admin.hosts import host_services
 from replication.cli.common import host_service, service_user
 from replication.cli.common.main import ExitCode, main
@@ -199,7 +198,7 @@ def test_root_of_an_installed_host_imports_no_module_of_a_policy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
 ) -> None:
     (tmp_path / "planted.py").write_text(f"open({str(tmp_path / 'marker')!r}, 'w').close()\nrun = print")
-    monkeypatch.setattr(systemd, "TMPFILES", tmp_path)
+    monkeypatch.setattr("replication.policy.file.policy.TMPFILES", tmp_path)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     with pytest.raises(PolicyError, match="root does not run"):
         FilePolicy(parse_policy({str(tmp_path / "policy.toml"): table}))

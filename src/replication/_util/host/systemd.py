@@ -16,11 +16,6 @@ TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
 """A file that exists only on a host that `deploy/systemd/install.sh` has prepared."""
 
 
-def is_root_of_installed_host() -> bool:
-    """Return whether this process is root on a host whose services, if compromised, could plant files for it."""
-    return os.geteuid() == 0 and TMPFILES.exists()
-
-
 def notify_ready() -> None:
     """Tell systemd that this service has started, so that `systemctl start` returns. Without systemd, do nothing."""
     address = os.environ.pop("NOTIFY_SOCKET", "")

@@ -32,7 +32,6 @@ import datetime as dt
 import glob
 import json
 import os
-import re
 import secrets
 import shutil
 import time
@@ -106,13 +105,8 @@ from replication.v1 import peer_pb2
 
 RPC_TIMEOUT_SECONDS: Final = 30.0
 
-TOKEN_FILE: Final = "policy.token"  # noqa: S105  # a file name
-"""The secret for a policy server, which a backup of release 0.4 can have."""
 _SETTINGS_COPY: Final = "restored-settings/"
 """The directory of the self-contained copy of the settings, in a backup and in a node directory that needs the copy."""
-
-_SETTINGS_NAME: Final = re.compile(rf"{_SETTINGS_COPY}(settings\.toml|policy\.token|policy/.+)")
-"""The files of that copy. A forged backup could have others, such as a shell's profile for root's home directory."""
 
 _PINS: Final = "pins.json"
 """The name under which a backup lists the keys that were pinned. No restore writes it."""
@@ -331,10 +325,11 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
     with _opened(file) as (_, line, encrypted):
         _parse_header(file, line)
         files = _decrypt_files(file, line, encrypted, passphrase, []) if encrypted else {}
+        # A forged backup could have other files, such as a shell's profile for root's home directory.
         contents = {
             directory / name.removeprefix(_SETTINGS_COPY): text.encode()
             for name, text in files.items()
-            if _SETTINGS_NAME.fullmatch(name)
+            if name.startswith(_SETTINGS_COPY) and name.split("/")[1] in (SETTINGS_FILE, COPY_DIRECTORY)
         }
         if not contents:
             raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
@@ -345,11 +340,8 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
         for path, content in contents.items():
             for parent in reversed(path.relative_to(directory).parents):
                 (directory / parent).mkdir(mode=0o755, exist_ok=True)
-            if path.name == TOKEN_FILE:
-                write_private(path, content)
-            else:
-                write_file(path, content, BackupError)
-                path.chmod(path.stat().st_mode & 0o644)
+            write_file(path, content, BackupError)
+            path.chmod(path.stat().st_mode & 0o644)
     return sorted(contents), json.loads(files.get(_PINS, "{}"))
 
 

@@ -275,6 +275,13 @@ def examine(draft: RestoreDraft, gates: Sequence[Path]) -> OnlyVoter | None:
 
     if not is_alone(known) and (had_peers or not is_alone(log.epochs)):
         require_proven(log.header, known, "Use a newer backup, or start the node without a database.")
+        # Such a node would follow any history of that voter, and sidecars would count the verdicts that it signs there.
+        if known.latest.n == 1:
+            raise BackupError(
+                f"This backup is from before {name} became a voter, so the node would trust {known.latest.ids[0]} "
+                f"alone. Nothing was changed. Use a newer backup, or first copy another voter's {EPOCHS_FILE} into "
+                f"{node_dir.path}."
+            )
         return None
     if len(known.proofs) > len(log.epochs.proofs):
         peers = " If the other voters are running, replace this voter, or start it without a database."

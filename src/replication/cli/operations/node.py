@@ -371,13 +371,10 @@ def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
     files, unpinned = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
     settings_file = directory / SETTINGS_FILE
-    token_file = directory / backups.TOKEN_FILE
-    token_hint = f"Make {token_file} readable by the node's user, and replace the token if the host was compromised."
     return CommandResult(
         {"settings_file": settings_file, "files": files, "unpinned": unpinned},
         messages=(
             f"Restored {', '.join(str(path.relative_to(directory)) for path in files)} to {directory}.",
-            *([token_hint] if token_file in files else []),
             (
                 "Review the policy, its approvers and the addresses, which date from the backup. Then pass this "
                 f"option to acp join: --settings {shell_quote(settings_file)}"

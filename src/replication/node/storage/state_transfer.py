@@ -196,6 +196,12 @@ class Installer:
                 connection.execute("INSERT INTO epochs VALUES (?, ?)", (proof.commit.record.epoch, encode(proof)))
         self._add_line(Section.DECISION, self._verifier.decision)
         self._store.start_at(Base.at(header, is_pruned=True))
+        # A state that named later voters could let this node sign before any block has exposed a forged approval.
+        epoch = self._verifier.epoch_chain.at(header.epoch + (header in self._verifier.epoch_chain.ends))
+        require(
+            (self._store.state.height, self._store.state.epoch.digest) == (header.height, epoch.digest),
+            "the state has another height or other voters than its checkpoint",
+        )
 
 
 def fetched_path(path: Path) -> Path:

@@ -181,6 +181,8 @@ class StateVerifier:
         if block.commit is None or block.header is not None or len(block.entries) != len(kept.paths):
             raise VerificationError("a kept block lacks its commit certificate, or has the wrong number of entries")
         self.header = self.epoch_chain.check_commit(block.commit)
+        # A store continues after its highest block, so a later one would let it skip the block of the approval.
+        require(self.header.height <= self.checkpoint.height, "a kept block is newer than the checkpoint")
         require(self.header.hash == kept.hash, f"block {self.header.height} is not the block that the state keeps")
         for entry, (index, path) in zip(block.entries, kept.paths, strict=True):
             check_inclusion(entry, index, kept.size, path, self.header)
