@@ -310,7 +310,7 @@ def test_checkpoint_approval_by_the_first_key_needs_the_log_or_more_than_f_voter
 
 
 def with_approval(approver: str) -> tuple[LedgerBuilder, list[bytes]]:
-    """Return a ledger that has grown after a checkpoint, and that checkpoint's state with the approval of `approver`."""
+    """Return a ledger that has grown after a checkpoint, and the checkpoint's state as `approver` has approved it."""
     genuine, forger = founded(), founded()
     for builder in genuine, forger:
         builder.decide("quarantine", "early")
@@ -386,7 +386,7 @@ def test_state_that_would_skip_the_comparison_with_its_approval_is_refused(trick
     root = merkle_root([bytes.fromhex(entry.hash)]).hex()
     header = replace(proof.commit.record.header, entries=root, size=entry.sequence + 1)
     approval = EpochProof(certify(header, forger.epoch, forger.keys), entry, 0, 1, ())
-    with nullcontext() if trick == "none" else pytest.raises(VerificationError, match="than (the|its) checkpoint"):
+    with nullcontext() if trick == "none" else pytest.raises(VerificationError, match=r"than (the|its) checkpoint"):
         installed(genuine, list(map(encode, [approval, *content])))
 
 
