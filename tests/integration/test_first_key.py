@@ -332,18 +332,31 @@ def with_approval(approver: str) -> tuple[LedgerBuilder, list[bytes]]:
 APPROVERS = ["genuine", "first key", "first key in a later block", "first key in a later epoch"]
 
 
+def backup_of(genuine: LedgerBuilder, state: list[bytes], height: int, directory: Path) -> Path:
+    """Save a backup with a checkpoint's state, and the genuine blocks from there to `height`."""
+    base = genuine.store.chain.base.height
+    blocks = [encode(part) for item in genuine.committed[base:height] for part in (item.block, item.certificate)]
+    header = backups._BackupHeader(genuine.genesis.raw.decode(), height, 1, base)
+    return saved(directory / "backup", b"\n".join([encode(header), b"", *state, *blocks, b""]))
+
+
 @pytest.mark.parametrize("approver", APPROVERS)
 def test_backup_is_replayed_only_if_its_own_blocks_approved_its_checkpoint(approver: str, tmp_path: Path) -> None:
     genuine, state = with_approval(approver)
-    base = genuine.store.chain.base.height
-    blocks = [encode(part) for item in genuine.committed[base:] for part in (item.block, item.certificate)]
-    header = backups._BackupHeader(genuine.genesis.raw.decode(), genuine.height, 1, base)
-    file = saved(tmp_path / "backup", b"\n".join([encode(header), b"", *state, *blocks, b""]))
+    file = backup_of(genuine, state, genuine.height, tmp_path)
     with (
         nullcontext() if approver == "genuine" else pytest.raises(BackupError, match="contradicts the approval"),
         backups.replayed(file, genuine.genesis, tmp_path / "ledger.db") as store,
     ):
         assert store.state.height == genuine.height
+
+
+@pytest.mark.parametrize("approver", APPROVERS)
+def test_backup_that_ends_before_the_approval_of_its_checkpoint_is_refused(approver: str, tmp_path: Path) -> None:
+    genuine, state = with_approval(approver)
+    file = backup_of(genuine, state, genuine.store.chain.base.height, tmp_path)
+    with pytest.raises(BackupError, match="ends before the block that approved"):
+        backups.replayed(file, genuine.genesis, tmp_path / "ledger.db")
 
 
 @pytest.mark.parametrize("approver", APPROVERS)
@@ -424,15 +437,24 @@ def test_new_node_commits_no_block_of_the_first_keys_fork_and_then_catches_up(tr
     assert node.fetch("x2 (unverified)", genuine) == genuine.height
 
 
-def test_new_node_ignores_a_block_that_the_first_key_coordinates() -> None:
-    genuine, fork = grown(), founded()
-    fork.decide("terminate", "payroll")
+@pytest.mark.parametrize("voters", [2, 3, 4])
+@pytest.mark.parametrize("trick", ["none", "later epoch"])
+def test_new_node_ignores_a_block_that_the_first_key_coordinates(trick: str, voters: int) -> None:
+    genuine, fork = founded(), founded()
+    for _ in range(5):
+        genuine.block()
+    grow(genuine, ["x1", "x2", "x3"][: voters - 1])
     node = NewNode(genuine)
-    [committed] = fork.committed
+    if trick == "later epoch":  # With f = 0, one peer can serve a fork, but only as far as the known end of the epoch.
+        fork.change(Add(fork.voter("x4")))
+        assert node.fetch("m1", fork) == (fork.height if voters < 4 else 0)
+    height = node.core.replica.height
+    fork.decide("terminate", "payroll")
+    committed = fork.committed[height]
     prepare = Signed.by("m1", fork.keys["m1"], node.core.replica._statement_for(Prepare, committed.block))
     for message in QuorumCertificate(prepare.record, {"m1": prepare.signature}), committed.block, committed.certificate:
         node.core.receive("m1", message, fork.now_ms)
-    assert node.core.replica.height == 0
+    assert node.core.replica.height == height
 
 
 def test_new_node_refuses_retired_keys_beyond_the_end_of_their_epoch() -> None:

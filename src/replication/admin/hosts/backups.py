@@ -482,6 +482,12 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
                 raise BackupError(
                     f"Block {number} of {height} in backup {file} failed verification: {error}"
                 ) from error
+        # Only the approval vouches for the state, and only the blocks up to it show that the approval is genuine.
+        if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
+            raise BackupError(
+                f"Backup {file} ends before the block that approved its checkpoint, so its state may be forged. Use "
+                "another backup, or start the node without a database. Nothing was changed."
+            )
         epoch = store.state.epoch
     if stream.read(1):
         raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")

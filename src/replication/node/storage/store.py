@@ -165,7 +165,7 @@ class Store:
         genuine blocks continue such a state, so only a comparison with the forged approval exposes it. The voters are
         compared too, or else the forger could claim an approval at a height that the log never reaches.
         """
-        claimed = next((item for item in self._claimed_blocks if item.height >= header.height), header)
+        claimed = next((item for item in self.claimed_blocks if item.height >= header.height), header)
         if claimed.voters != header.voters or (claimed.height == header.height and claimed != header):
             raise StoreDamagedError(
                 f"Block {header.height} contradicts the approval of the checkpoint from which {self.path} started, so "
@@ -173,7 +173,7 @@ class Store:
             )
 
     @cached_property
-    def _claimed_blocks(self) -> list[Header]:
+    def claimed_blocks(self) -> list[Header]:
         """The headers of the blocks that the checkpoint's proofs name: the ends of epochs and the approval."""
         proofs = (decode(line, EpochProof) for line in self.chain.state_lines(Section.PROOFS, Section.SNAPSHOT))
         return sorted((proof.commit.record.header for proof in proofs), key=lambda header: header.height)
