@@ -34,7 +34,7 @@ from replication.cli.audit.audit_verify import _report
 from replication.cli.audit.verify import verify
 from replication.errors import PeerError, UnavailableError, VerificationError
 from replication.node.core.state_machine import Core, Fetch
-from replication.node.errors import StoreDamagedError
+from replication.node.errors import NotSigningError, StoreDamagedError
 from replication.node.storage.archives import archive_name
 from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.checkpoints import next_checkpoint
@@ -406,10 +406,10 @@ def test_state_that_would_skip_the_comparison_with_its_approval_is_refused(trick
 class NewNode:
     """A node with an empty database, whose directory knows the epochs of a ledger."""
 
-    def __init__(self, genuine: LedgerBuilder) -> None:
+    def __init__(self, genuine: LedgerBuilder, name: str = "x3") -> None:
         store = new_store(genuine)
         self.core = Core(
-            "x3", genuine.keys["x3"], genuine.genesis, VotingApplication(store.state), store.restored("ab" * 32),
+            name, genuine.keys[name], genuine.genesis, VotingApplication(store.state), store.restored("ab" * 32),
             disclosures=store.disclosures, known=known_epochs(genuine),
         )  # fmt: skip
         self.now_ms = genuine.genesis.created_ms
@@ -425,6 +425,16 @@ class NewNode:
             page = page[core.fetched(fetch, page, ledger.height, self.now_ms) :]
             core.replica.take_output()
         return core.replica.height
+
+    def coordinate(self, ledger: LedgerBuilder) -> None:
+        """Send the protocol messages with which the first voter would commit a ledger's next block."""
+        committed = ledger.committed[self.core.replica.height]
+        prepare = self.core.replica._statement_for(Prepare, committed.block)
+        signatures = {
+            name: Signed.by(name, ledger.keys[name], prepare).signature for name in self.core.application.epoch.ids
+        }
+        for message in QuorumCertificate(prepare, signatures), committed.block, committed.certificate:
+            self.core.receive("m1", message, ledger.now_ms)
 
 
 @pytest.mark.parametrize("trick", ["low height", "great height", "own growth", "later epoch"])
@@ -450,11 +460,48 @@ def test_new_node_ignores_a_block_that_the_first_key_coordinates(trick: str, vot
         assert node.fetch("m1", fork) == (fork.height if voters < 4 else 0)
     height = node.core.replica.height
     fork.decide("terminate", "payroll")
-    committed = fork.committed[height]
-    prepare = Signed.by("m1", fork.keys["m1"], node.core.replica._statement_for(Prepare, committed.block))
-    for message in QuorumCertificate(prepare.record, {"m1": prepare.signature}), committed.block, committed.certificate:
-        node.core.receive("m1", message, fork.now_ms)
+    node.coordinate(fork)
     assert node.core.replica.height == height
+
+
+def test_new_node_ignores_the_messages_of_an_ended_epoch_with_two_voters() -> None:
+    genuine, fork = founded(), founded()
+    for builder in genuine, fork:
+        grow(builder, ["x1"])
+    height = genuine.height
+    genuine.change(Add(genuine.voter("x2")))
+    node = NewNode(genuine)
+    assert node.fetch("m1", fork) == height
+    fork.decide("terminate", "payroll")
+    node.coordinate(fork)
+    assert node.core.replica.height == height
+
+
+def test_new_node_signs_nothing_on_a_fork_that_makes_it_the_only_voter() -> None:
+    genuine, fork = founded(), founded()
+    for _ in range(5):
+        genuine.block()
+    grow(genuine, ["x1"])
+    fork.change(Replace("m1", fork.voter("x1")))
+    node = NewNode(genuine, "x1")
+    assert node.fetch("m1", fork) == fork.height
+    assert node.core.application.epoch.ids == ("x1",)
+    with pytest.raises(NotSigningError):
+        node.core.possible_states()
+
+
+def test_block_that_ends_an_epoch_is_synced_because_no_node_would_commit_it_again() -> None:
+    genuine = founded(4)
+    genuine.block()
+    genuine.change(Add(genuine.voter("x3")))
+    core = NewNode(genuine).core
+    synced = []
+    for item in genuine.committed:
+        core.replica.receive_committed("m1", item.block, item.certificate, genuine.now_ms)
+        ready = core.ready(genuine.now_ms)
+        synced.append(ready.write.needs_sync)
+        core.written(ready, genuine.now_ms)
+    assert synced == [False, True]
 
 
 def test_new_node_refuses_retired_keys_beyond_the_end_of_their_epoch() -> None:

@@ -465,14 +465,13 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
     with contextlib.closing(Store.open(target, genesis)) as store:
         if header.checkpoint:
             _install_state(file, stream, store)
-        height = header.height
         application = VotingApplication(store.state)
         replica = Replica("", genesis.cluster, SigningKey.generate(), application, store.restored(""))
-        for number in range(store.state.height + 1, height + 1):
+        for number in range(store.state.height + 1, header.height + 1):
             require_protocol(store.state.epoch.rules.protocol_version)
             block, certificate = (stream.readline(MAX_LINE_BYTES) for _ in range(2))
             if not certificate.endswith(b"\n"):
-                raise BackupError(f"Backup {file} is truncated at block {number} of {height}.")
+                raise BackupError(f"Backup {file} is truncated at block {number} of {header.height}.")
             try:
                 replica.receive_committed(
                     "the backup", decode(block[:-1], Block), decode(certificate[:-1], QuorumCertificate), 0
@@ -480,7 +479,7 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
                 store.write(Write(replica.take_output().committed))
             except (PeerError, StoreDamagedError) as error:
                 raise BackupError(
-                    f"Block {number} of {height} in backup {file} failed verification: {error}"
+                    f"Block {number} of {header.height} in backup {file} failed verification: {error}"
                 ) from error
         # Only the approval vouches for the state, and only the blocks up to it show that the approval is genuine.
         if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
@@ -490,7 +489,9 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: _BackupHeade
             )
         epoch = store.state.epoch
     if stream.read(1):
-        raise BackupError(f"Backup {file} has unexpected data after its last block ({height}). The file was modified.")
+        raise BackupError(
+            f"Backup {file} has unexpected data after its last block ({header.height}). The file was modified."
+        )
     with target.open("rb+") as written:
         os.fsync(written.fileno())
     return epoch

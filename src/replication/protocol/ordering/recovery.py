@@ -30,6 +30,7 @@ class RestartRecovery:
     `check_rollback` or `check_incarnation` returns True, the replica submits the result of `sign_rejoin`.
 
     `spare_incarnation` is a random identifier that the replica adopts for its disk if it has to rejoin.
+    `known_height` is the height of a block that is known to be committed.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class RestartRecovery:
         application: Application[Any],
         safety: SafetyRules,
         spare_incarnation: str,
+        known_height: int = 0,
     ) -> None:
         self._voter = voter
         self._cluster = cluster
@@ -47,6 +49,7 @@ class RestartRecovery:
         self._application = application
         self._safety = safety
         self._spare_incarnation = spare_incarnation
+        self._known_height = known_height
         self._responders: set[str] = set()
         """The peers that have reported this replica's newest statements since it started."""
         self._is_cleared = False
@@ -65,11 +68,11 @@ class RestartRecovery:
             return f"{self._voter} {problem} in epoch {epoch.number}"
         state = self._safety.state
         # A TIMEOUT signed on a truncated log would report less than an earlier COMMIT promised, and the pair would be
-        # an equivocation proof (§12).
-        if state.epoch > epoch.number or state.min_committed_height > height:
+        # an equivocation proof (§12). Below the known height, the log could be a fork by retired keys (§11).
+        if state.epoch > epoch.number or max(state.min_committed_height, self._known_height) > height:
             return (
-                f"the audit log ends at block {height}, but this node has signed later blocks in epoch {state.epoch}; "
-                "waiting until it has caught up"
+                f"the audit log ends at block {height}, but this node has signed a later block or has one in "
+                "epochs.json; waiting until it has caught up"
             )
         # At least one of f + 1 responses is from a correct replica.
         needed = min(epoch.max_faulty + 1, epoch.n - 1)

@@ -199,6 +199,8 @@ class Replica(Generic[E_]):
     The class of an exception identifies the party at fault. After a `PeerError` or `CommandError` the replica can
     continue, and has changed no state except on the basis of verified data. After an `InvariantError` the process has
     to stop.
+
+    `known_height` is the height of a block that is known to be committed. The replica signs nothing below it (§11).
     """
 
     def __init__(
@@ -209,6 +211,8 @@ class Replica(Generic[E_]):
         application: Application[E_],
         restored: Restored,
         settings: ReplicaSettings | None = None,
+        *,
+        known_height: int = 0,
     ) -> None:
         self.voter = voter
         self.out: Output[E_] = Output()
@@ -228,7 +232,9 @@ class Replica(Generic[E_]):
         self._safety = SafetyRules(voter, key, restored.hard_state)
         self._durable = restored.hard_state
         """The hard state that is known to be on disk."""
-        self._recovery = RestartRecovery(voter, cluster, key, application, self._safety, restored.spare_incarnation)
+        self._recovery = RestartRecovery(
+            voter, cluster, key, application, self._safety, restored.spare_incarnation, known_height
+        )
         self._builder: BlockBuilder[E_] = BlockBuilder(cluster, application, self, self._send)
         self._heartbeats = HeartbeatSchedule(voter, self._settings.heartbeat_ms)
         self._bodies = {block.hash: block for block in restored.bodies if block.height == self.height + 1}
