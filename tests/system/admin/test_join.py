@@ -194,6 +194,7 @@ def test_join_after_all_founders_left_and_the_root_was_rotated_succeeds(tmp_path
         cluster.run("admin", "certs", "rotate", cluster.ca_dir)
         trust = ("admin", "certs", "trust")
         cluster.run(*trust, tmp_path / "node-1", cluster.ca_dir / "ca" / "ca.crt")
+        wait_for(lambda: "reloaded trusted CAs: 2" in cluster.log("node-1"), "the node to trust the new root")
         cluster.run("admin", "issuer", "rotate", "--ca-dir", cluster.ca_dir)
         proposal_id = cluster.join("node", "node-2")["proposal_id"]
         assert len(parse_token(cluster.tokens["node-2"]).authorities) == 2
