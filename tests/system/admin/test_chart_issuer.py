@@ -68,6 +68,9 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     monkeypatch.setattr(os, "sync", lambda: None)
+    if not hasattr(tarfile, "data_filter"):  # The script runs on the image's Python. Ours can be older than 3.11.4.
+        extract = tarfile.TarFile.extractall
+        monkeypatch.setattr(tarfile.TarFile, "extractall", lambda archive, path, **_: extract(archive, path))
     spec = importlib.util.spec_from_file_location("prepare_issuer", CHART / "files" / "prepare_issuer.py")
     assert spec is not None
     assert spec.loader is not None
