@@ -38,8 +38,11 @@ COMMANDS = {
 """The most statements of the project's own code that each command may import, however modules divide them."""
 
 
-def test_daily_commands_import_only_what_they_use_and_collect_garbage_again(make_cluster: MakeCluster) -> None:
+def test_daily_commands_import_only_what_they_use_and_collect_garbage_again(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster = make_cluster()
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # Measuring a command's coverage imports sqlite3.
     program = "import gc, sys; from replication.cli.__main__ import run; print(run(), gc.isenabled(), *sys.modules)"
     for command, max_statements in COMMANDS.items():
         arguments = [sys.executable, "-c", program, *command.split(), "--dir", str(cluster.directory)]
