@@ -442,6 +442,21 @@ def test_state_that_the_first_voter_approves_alone_after_growth_is_rejected(tric
         verify_export([encode(first), *lines], genuine.genesis, known)
 
 
+def test_state_that_ends_before_the_block_of_its_checkpoint_is_rejected(builder: LedgerBuilder) -> None:
+    archive_all(builder)
+    approval, *content = state_of(builder)
+    checkpoint = decode(approval, EpochProof).checkpoint
+    assert checkpoint is not None
+    forger = LedgerBuilder()
+    for _ in range(checkpoint.height + 1):
+        forger.block()
+    forger.change(replace(checkpoint, height=checkpoint.height + 1))
+    store = new_store(builder)
+    installer = Installer(store, EpochChain(builder.genesis), store.chain.head()[0])
+    with pytest.raises(VerificationError, match="does not end with the block that its checkpoint names"):
+        installer.add([encode(next_checkpoint(forger.store)), *content])
+
+
 @pytest.mark.slow
 def test_chain_of_archives_with_any_change_fails(builder: LedgerBuilder) -> None:
     first = archive_all(builder)
