@@ -50,7 +50,7 @@ def cpu_seconds(root: int) -> float:
 async def request_repeatedly(address: str, path: str, seconds: int) -> None:
     for _ in range(SECONDS // seconds):
         reader, writer = await asyncio.open_connection(*split_address(address))
-        writer.write(f"GET {path} HTTP/1.1\r\n\r\n".encode())
+        writer.write(f"GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n".encode())
         assert (await reader.read()).startswith(b"HTTP/1.1 200"), path
         writer.close()
         await asyncio.sleep(seconds)
