@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import subprocess
 import sys
+import weakref
 from pathlib import Path
+
+import pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -54,3 +58,21 @@ def test_pytest_in_an_unusual_shell_replaces_the_environment_and_cleans_up(tmp_p
 def test_only_one_function_searches_for_programs() -> None:
     searching = [file.name for file in (ROOT / "tests").rglob("*.py") if re.search(rb"\bwhich\(", file.read_bytes())]
     assert searching == ["environment.py"]
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_forked_child_leaves_the_garbage_of_earlier_tests_to_the_parent() -> None:
+    class Cycle:
+        def __init__(self) -> None:
+            self.itself = self
+
+    gc.disable()
+    try:
+        garbage = weakref.ref(Cycle())
+        if (child := os.fork()) == 0:
+            gc.collect()
+            os._exit(garbage() is None)
+    finally:
+        gc.enable()
+    gc.collect()
+    assert (os.waitpid(child, 0)[1], garbage()) == (0, None)
