@@ -63,25 +63,26 @@ class User:
         """Run a script, show and return its output, and exit if it fails."""
         print(f"\n$ {script}", flush=True)
         started = time.monotonic()
-        with subprocess.Popen(
-            ["bash", "-ec", script],
-            cwd=self.project,
-            env=self._variables | variables,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            encoding="utf-8",
-            errors="replace",
-            **self._switch,
-        ) as process:
-            output = ""
-            for line in process.stdout or ():
-                print(line, end="", flush=True)
-                output += line
+        code, output = run_and_show(script, cwd=self.project, env=self._variables | variables, **self._switch)
         print(f"TIME: {time.monotonic() - started:.0f} s for `{script}`", flush=True)
-        if process.returncode:
-            sys.exit(f"FAILED: `{script}` exited with code {process.returncode}")
+        if code:
+            sys.exit(f"FAILED: `{script}` exited with code {code}")
         return output
+
+
+def run_and_show(script: str, **options: Any) -> tuple[int, str]:
+    """Show a script's output until its shell exits, and return the exit code and the output."""
+    # The output goes to a file, because a process that a failed test leaves behind would keep a pipe open.
+    with tempfile.NamedTemporaryFile() as writer, Path(writer.name).open("rb") as reader:
+        command = ["bash", "-ec", script]
+        with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=writer, stderr=writer, **options) as process:
+            while True:
+                code = process.poll()
+                sys.stdout.buffer.write(reader.read())
+                sys.stdout.buffer.flush()
+                if code is not None:
+                    return code, Path(writer.name).read_text("utf-8", errors="replace")
+                time.sleep(0.1)
 
 
 def system_python() -> str:

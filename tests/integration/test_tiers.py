@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import runpy
 import shlex
 import shutil
 import signal
@@ -226,3 +227,20 @@ def test_tier_that_is_interrupted_fails_and_resumes(project: Project) -> None:
     project.shell("touch ../fix")
 
     assert (project.run("--resume", "good endless other")[0], project.ran) == (0, ["endless", "other"])
+
+
+# -------------------------------------------------------------------------------------------------- .ci/first_run.py
+
+
+def test_first_run_reports_a_failure_without_waiting_for_a_process_that_it_left_behind(
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    run_and_show = runpy.run_path(str(ROOT / ".ci/first_run.py"))["run_and_show"]
+    reader, writer = os.pipe()
+    try:
+        # `cat` keeps the script's output open until this test closes the pipe.
+        result = run_and_show(f"cat <&{reader} & echo failed >&2; exit 3", pass_fds=[reader])
+    finally:
+        os.close(reader)
+        os.close(writer)
+    assert (result, capfd.readouterr().out) == ((3, "failed\n"), "failed\n")
