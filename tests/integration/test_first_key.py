@@ -37,13 +37,15 @@ from replication.node.core.state_machine import Core, Fetch
 from replication.node.errors import NotSigningError, StoreDamagedError
 from replication.node.storage.archives import archive_name
 from replication.node.storage.audit_chain import merkle_path
-from replication.node.storage.checkpoints import next_checkpoint
+from replication.node.storage.checkpoints import next_checkpoint, prune
 from replication.node.storage.state_transfer import Installer, state_lines
 from replication.node.storage.store import Store, Write
 from replication.protocol.crypto.merkle import merkle_root
 from replication.protocol.ledger.application import VotingApplication
-from replication.protocol.ordering.replica import Replica
-from replication.protocol.schema.blocks import Prepare
+from replication.protocol.ledger.execution import Execution
+from replication.protocol.ordering.messages import LastSigned, Proposed
+from replication.protocol.ordering.replica import Committed, Replica
+from replication.protocol.schema.blocks import Prepare, Propose
 from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.tool_calls.commands import VerdictRoot
@@ -359,18 +361,48 @@ def test_backup_that_ends_before_the_approval_of_its_checkpoint_is_refused(appro
         backups.replayed(file, genuine.genesis, tmp_path / "ledger.db")
 
 
+def extend(store: Store, blocks: list[Committed[Execution]]) -> None:
+    """Verify blocks and store them, as a node does that has fetched them."""
+    replica = Replica("", store.genesis.cluster, FastKey("x3"), VotingApplication(store.state), store.restored(""))
+    for item in blocks:
+        replica.receive_committed("x1", item.block, item.certificate, 0)
+        store.write(Write(replica.take_output().committed))
+
+
 @pytest.mark.parametrize("approver", APPROVERS)
 def test_node_unaware_of_the_growth_stores_no_later_epoch_on_a_forged_state(approver: str) -> None:
     genuine, state = with_approval(approver)
     fetched = new_store(genuine)
     Installer(fetched, EpochChain(genuine.genesis), fetched.chain.head()[0], "m1").add(state)
     store = Store.attach(fetched.database.connection, genuine.genesis)
-    replica = Replica("", genuine.genesis.cluster, FastKey("x3"), VotingApplication(store.state), store.restored(""))
     with nullcontext() if approver == "genuine" else pytest.raises(StoreDamagedError):
-        for item in genuine.committed[store.state.height :]:
-            replica.receive_committed("x1", item.block, item.certificate, 0)
-            store.write(Write(replica.take_output().committed))
+        extend(store, genuine.committed[store.state.height :])
     assert store.state.epoch.n == (4 if approver == "genuine" else 1)
+
+
+def test_node_that_meets_a_genuine_checkpoint_first_still_compares_the_forged_approval() -> None:
+    genuine, forger = founded(), founded()
+    for builder in genuine, forger:
+        builder.decide("quarantine", "early")
+    checkpoint = prepare(forger.store)
+    for _ in range(50):
+        forger.block()
+    forger.change(checkpoint)
+    list(prune(forger.store))
+    genuine.block()
+    genuine.change(prepare(genuine.store))
+    approved = genuine.height
+    grow(genuine)
+
+    fetched = new_store(genuine)
+    state = state_lines(forger.store, checkpoint.height)
+    Installer(fetched, EpochChain(genuine.genesis), fetched.chain.head()[0], "m1").add(state)
+    store = Store.attach(fetched.database.connection, genuine.genesis)
+    extend(store, genuine.committed[checkpoint.height : approved])
+    list(prune(store))
+    restarted = Store.attach(store.database.connection, genuine.genesis)
+    with pytest.raises(StoreDamagedError):
+        extend(restarted, genuine.committed[approved:])
 
 
 @pytest.mark.parametrize("trick", ["none", "later kept block", "later voters", "later height"])
@@ -403,17 +435,22 @@ def test_state_that_would_skip_the_comparison_with_its_approval_is_refused(trick
         installed(genuine, list(map(encode, [approval, *content])))
 
 
+def started(ledger: LedgerBuilder, name: str, store: Store, known: EpochChain | None) -> Core:
+    """Return the state machine of a voter that has just started on a store."""
+    core = Core(
+        name, ledger.keys[name], ledger.genesis, VotingApplication(store.state), store.restored("ab" * 32),
+        disclosures=store.disclosures, known=known,
+    )  # fmt: skip
+    core.start(store.chain.head()[0].time_ms)
+    return core
+
+
 class NewNode:
     """A node with an empty database, whose directory knows the epochs of a ledger."""
 
     def __init__(self, genuine: LedgerBuilder, name: str = "x3") -> None:
-        store = new_store(genuine)
-        self.core = Core(
-            name, genuine.keys[name], genuine.genesis, VotingApplication(store.state), store.restored("ab" * 32),
-            disclosures=store.disclosures, known=known_epochs(genuine),
-        )  # fmt: skip
+        self.core = started(genuine, name, new_store(genuine), known_epochs(genuine))
         self.now_ms = genuine.genesis.created_ms
-        self.core.start(self.now_ms)
 
     def fetch(self, peer: str, ledger: LedgerBuilder) -> int:
         """Fetch all blocks that a peer has, and return the new height."""
@@ -488,6 +525,42 @@ def test_new_node_signs_nothing_on_a_fork_that_makes_it_the_only_voter() -> None
     assert node.core.application.epoch.ids == ("x1",)
     with pytest.raises(NotSigningError):
         node.core.possible_states()
+
+
+def test_voter_on_a_fork_refuses_to_start_once_its_directory_knows_the_genuine_epochs() -> None:
+    genuine, fork = founded(), founded()
+    for builder in genuine, fork:
+        grow(builder, ["x1", "x2"])
+    grow(genuine, ["x3"])
+    while fork.height <= genuine.height:
+        fork.block()
+    started(genuine, "x2", genuine.store, known_epochs(genuine))
+    with pytest.raises(StoreDamagedError):
+        started(genuine, "x2", fork.store, known_epochs(genuine))
+
+
+@pytest.mark.parametrize("is_known_to_both", [False, True])
+def test_voter_that_waits_for_a_withheld_end_of_an_epoch_gets_it_committed(is_known_to_both: bool) -> None:
+    """The coordinator m1 has shown the commit certificate only to the issuer, from which m2's directory has it."""
+    ledger = founded(4)
+    ledger.change(Add(ledger.voter("x3")))
+    [block] = (item.block for item in ledger.committed)
+    now_ms = block.header.time_ms
+
+    store = new_store(ledger)
+    signer = started(ledger, "m3", store, None)
+    for peer in "m1", "m2":
+        signer.receive(peer, LastSigned(()), now_ms)
+    statement = Signed.by("m1", ledger.keys["m1"], signer.replica._statement_for(Propose, block))
+    signer.receive("m1", Proposed(statement, block, None), now_ms)
+    store.write(signer.ready(now_ms).write)
+    signer = started(ledger, "m3", store, known_epochs(ledger) if is_known_to_both else None)
+
+    waiting = started(ledger, "m2", new_store(ledger), known_epochs(ledger))
+    waiting.connected("m3", now_ms)
+    for send in waiting.replica.take_output().send:
+        signer.receive("m2", send.message, now_ms)
+    assert signer.replica.head == block.header
 
 
 def test_block_that_ends_an_epoch_is_synced_because_no_node_would_commit_it_again() -> None:

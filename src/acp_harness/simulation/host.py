@@ -30,6 +30,7 @@ from replication.errors import InvariantError, PeerError, StorageError
 from replication.node.core.state_machine import Core, Fetch, Ready
 from replication.node.core.tool_calls.call_counts import STORAGE_PREFIX
 from replication.node.core.tool_calls.quarantine import QuarantinePolicy
+from replication.node.storage.proofs import epoch_chain_of
 from replication.node.storage.store import Store, Write
 from replication.policy.file.loading import parse_policy
 from replication.protocol.ledger.application import VotingApplication
@@ -185,6 +186,8 @@ class Host:
         self.store = Store.attach(self.disk, world.genesis)
         # In a scenario with approvers, the last voter has no policy and votes as the approvers do.
         follows_approvers = world.scenario.statements and self.voter == world.names[-1]
+        # With an odd seed, the node's epochs.json is as new as any running node's audit log, as after `acp join`.
+        stores = [host.store for hosts in world.by_voter.values() for host in hosts if host.core or host is self]
         self.core = Core(
             self.voter,
             self.key,
@@ -203,6 +206,9 @@ class Host:
                 self.store.hard_state.with_prefix(STORAGE_PREFIX).values(),
             ),
             settings=world.settings,
+            known=epoch_chain_of(max(stores, key=lambda store: store.state.height))
+            if world.scenario.seed % 2
+            else None,
         )
         self._final_answers.clear()
         self._inbox.clear()

@@ -32,7 +32,7 @@ from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import ReplicationError, VerificationError
 from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.audit_chain import genesis_header
-from replication.node.storage.proofs import epoch_proofs, export_lines
+from replication.node.storage.proofs import epoch_chain_of, export_lines
 from replication.node.storage.store import Store
 from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.genesis import Genesis
@@ -232,8 +232,7 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
 def read_store(path: Path, store: Store) -> RecoverySource:
     """Return the content of an open database that came from `path`."""
     header, _ = store.chain.head()
-    epochs = EpochChain(store.genesis)
-    epochs.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
+    epochs = epoch_chain_of(store)
     items = list(store.state.status_list.items())
     return RecoverySource(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
 

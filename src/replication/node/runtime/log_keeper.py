@@ -37,7 +37,7 @@ from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
 from replication.node.storage import checkpoints
 from replication.node.storage.archive_directory import ArchiveDirectory
-from replication.node.storage.proofs import epoch_proofs, export_lines
+from replication.node.storage.proofs import epoch_chain_of, export_lines
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.state_transfer import PAGE_BYTES, Installer, fetched_path
 from replication.node.storage.store import Store
@@ -257,7 +257,7 @@ class LogKeeper:
         while True:
             size = self._driver.audit_size
             if await self._driver.read(lambda store: store.state.epoch.revision) > chain.latest.revision:
-                chain = await self._driver.read(_epoch_chain)
+                chain = await self._driver.read(epoch_chain_of)
                 try:
                     await asyncio.to_thread(store_epochs, genesis_file, chain)
                 except (ReplicationError, OSError) as error:
@@ -288,7 +288,7 @@ class LogKeeper:
             draft.unlink(missing_ok=True)
             peer, height = await self._driver.offered_checkpoint()
             try:
-                known.learn(await self._driver.read(_epoch_chain))
+                known.learn(await self._driver.read(epoch_chain_of))
                 await self._write_draft(peers, peer, height, known, draft)
             except (PeerError, VerificationError) as error:
                 _log.warning("failed to fetch the state of a checkpoint from %s: %s", peer, error)
@@ -319,9 +319,3 @@ async def download(fetch: Callable[[int], Awaitable[tuple[list[bytes], int]]], i
         # whitespace is not counted, because the peer could use it as padding.
         size = sum(len(line.rstrip()) for line in lines)
         require(installer.is_complete or size >= PAGE_BYTES, "a page of the state is short")
-
-
-def _epoch_chain(store: Store) -> EpochChain:
-    chain = EpochChain(store.genesis)
-    chain.follow(tuple(epoch_proofs(store, store.state.epoch.number)))
-    return chain

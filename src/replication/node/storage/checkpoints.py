@@ -61,6 +61,9 @@ Sink = Callable[[int, bytes], None]
 
 def next_checkpoint(store: Store) -> EpochProof | None:
     """Return the proof of the oldest approved checkpoint whose blocks the store still has, or None."""
+    # The next checkpoint would replace the current one's approval, which may yet turn out to be forged (§19).
+    if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
+        return None
     start = store.chain.base.size
     while found := store.chain.entries(start, 1, AuditEventType.GOVERNANCE):
         [(height, entry)] = found

@@ -20,7 +20,7 @@ from replication.protocol.schema.proposals import Vote
 from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.checkpoint import ExportedBlock
-from replication.protocol.verify.epochs import EpochProof
+from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.export import Export
 
 
@@ -66,6 +66,11 @@ def certificate_of(store: Store, proposed: int, proof: EpochProof, epochs: Itera
 def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProof]:
     """Return the proofs of all epoch changes from epoch `first` to the start of `epoch`."""
     return (decode(link, EpochProof) for link in store.chain.epoch_proofs(first, epoch))
+
+
+def epoch_chain_of(store: Store) -> EpochChain:
+    """Return the verified epochs of a store's audit log."""
+    return EpochChain(store.genesis, epoch_proofs(store, store.state.epoch.number))
 
 
 def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:

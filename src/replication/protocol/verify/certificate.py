@@ -173,8 +173,7 @@ def verify_certificate(raw: bytes | str, genesis: Genesis, known: EpochChain | N
             certificate.cluster == genesis.cluster,
             "the decision certificate is from another cluster than the genesis file",
         )
-        epoch_chain = EpochChain(genesis)
-        epoch_chain.follow(certificate.epochs)
+        epoch_chain = EpochChain(genesis, certificate.epochs)
         report = _verify_decision(certificate, epoch_chain)
     if known is not None:
         known.learn(epoch_chain)

@@ -102,6 +102,7 @@ class EpochChain:
 
     Args:
         genesis: The cluster's genesis file.
+        proofs: The proofs of the first epoch changes, as for `follow`.
 
     Attributes:
         epochs: The verified epochs, oldest first. An epoch is omitted if it has the same voters, executors and voting
@@ -112,11 +113,15 @@ class EpochChain:
             signatures: they signed a later block of the same audit log, or reported the block. Copies share it.
     """
 
-    def __init__(self, genesis: Genesis) -> None:
+    def __init__(self, genesis: Genesis, proofs: Iterable[EpochProof] = ()) -> None:
         """Start a chain at the first epoch of a cluster.
 
         Args:
             genesis: The cluster's genesis file, from `load_genesis`.
+            proofs: The proofs of the first epoch changes, as for `follow`.
+
+        Raises:
+            VerificationError: A proof is invalid.
         """
         self.genesis = genesis
         self.epochs = [genesis.epoch]
@@ -125,6 +130,7 @@ class EpochChain:
         # `copy` passes on this very dictionary, so a block that one copy of the chain confirms is confirmed in all.
         self.confirmed: dict[str, int] = {}
         self._reports: dict[str, set[str]] = {}  # By voter, the hashes of the unproven blocks that it served last.
+        self.follow(proofs)
 
     @classmethod
     def read(cls, raw: bytes, genesis: Genesis) -> EpochChain:
@@ -139,9 +145,7 @@ class EpochChain:
         """
         saved = read(raw, EpochsFile, "epochs: ")
         require(saved.cluster == genesis.cluster, "epochs: the file is from another cluster than the genesis file")
-        epoch_chain = cls(genesis)
-        epoch_chain.follow(saved.proofs)
-        return epoch_chain
+        return cls(genesis, saved.proofs)
 
     @property
     def text(self) -> bytes:

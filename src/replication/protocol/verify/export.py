@@ -254,8 +254,10 @@ class ExportChain:
         known.check_block(verifier.decision.commit.record.header)
         self._to_confirm.update(line.hash for line in state if isinstance(line, KeptBlock))
         header = verifier.header
-        earlier = EpochChain(known.genesis)
-        earlier.follow(proof for proof in verifier.epoch_chain.proofs if proof.commit.record.height <= header.height)
+        earlier = EpochChain(
+            known.genesis,
+            (proof for proof in verifier.epoch_chain.proofs if proof.commit.record.height <= header.height),
+        )
         replay = AuditLogReplay(earlier)
         replay.resume(state)
         return replay, header, verifier.decision.commit.record.header

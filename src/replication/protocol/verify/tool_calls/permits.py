@@ -265,8 +265,7 @@ def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = N
     Raises:
         VerificationError: An epoch proof is invalid, or the two histories disagree.
     """
-    epoch_chain = EpochChain(genesis)
-    epoch_chain.follow(audit.epochs)
+    epoch_chain = EpochChain(genesis, audit.epochs)
     if known is not None:
         epoch_chain.learn(known)
         epoch_chain.confirmed = known.confirmed
