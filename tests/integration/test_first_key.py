@@ -380,6 +380,17 @@ def test_node_unaware_of_the_growth_stores_no_later_epoch_on_a_forged_state(appr
     assert store.state.epoch.n == (4 if approver == "genuine" else 1)
 
 
+def test_state_with_an_epoch_proof_after_its_approval_is_refused_because_it_would_suspend_pruning() -> None:
+    ledger = founded(4)
+    ledger.block()
+    archive_all(ledger)
+    state = list(state_lines(ledger.store, ledger.store.chain.base.height))
+    ledger.change(Add(ledger.voter("x3")))
+    installed(ledger, state)
+    with pytest.raises(VerificationError):
+        installed(ledger, [*map(encode, known_epochs(ledger).proofs), *state])
+
+
 def test_node_that_meets_a_genuine_checkpoint_first_still_compares_the_forged_approval() -> None:
     genuine, forger = founded(), founded()
     for builder in genuine, forger:
@@ -556,10 +567,19 @@ def test_voter_that_waits_for_a_withheld_end_of_an_epoch_gets_it_committed(is_kn
     store.write(signer.ready(now_ms).write)
     signer = started(ledger, "m3", store, known_epochs(ledger) if is_known_to_both else None)
 
-    waiting = started(ledger, "m2", new_store(ledger), known_epochs(ledger))
+    [proof] = known_epochs(ledger).proofs
+    record = proof.commit.record
+    signatures = {name: Signed.by(name, ledger.keys[name], record).signature for name in ledger.genesis.epoch.ids}
+    with_surplus = replace(proof, commit=QuorumCertificate(record, signatures))
+    waiting = started(ledger, "m2", new_store(ledger), EpochChain(ledger.genesis, [with_surplus]))
     waiting.connected("m3", now_ms)
-    for send in waiting.replica.take_output().send:
-        signer.receive("m2", send.message, now_ms)
+    for later_ms in range(now_ms, now_ms + 3000, 100):
+        ready = waiting.ready(later_ms)
+        waiting.written(ready, later_ms)
+        for fetch in ready.fetches:
+            waiting.fetched(fetch, [], 0, later_ms)
+        for send in ready.send_before_write if later_ms > now_ms + 1000 else ():  # The earlier ones are lost.
+            signer.receive("m2", send.message, later_ms)
     assert signer.replica.head == block.header
 
 

@@ -232,9 +232,10 @@ def _read_log(path: Path, genesis: Genesis, draft: Path, exported_height: int) -
 def read_store(path: Path, store: Store) -> RecoverySource:
     """Return the content of an open database that came from `path`."""
     header, _ = store.chain.head()
-    epochs = epoch_chain_of(store)
     items = list(store.state.status_list.items())
-    return RecoverySource(path, epochs, header, header.time_ms if header.height else 0, items, has_log=True)
+    return RecoverySource(
+        path, epoch_chain_of(store), header, header.time_ms if header.height else 0, items, has_log=True
+    )
 
 
 def read_status_list(path: Path, genesis: Genesis) -> RecoverySource:

@@ -61,9 +61,6 @@ Sink = Callable[[int, bytes], None]
 
 def next_checkpoint(store: Store) -> EpochProof | None:
     """Return the proof of the oldest approved checkpoint whose blocks the store still has, or None."""
-    # The next checkpoint would replace the current one's approval, which may yet turn out to be forged (§19).
-    if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
-        return None
     start = store.chain.base.size
     while found := store.chain.entries(start, 1, AuditEventType.GOVERNANCE):
         [(height, entry)] = found
@@ -71,6 +68,8 @@ def next_checkpoint(store: Store) -> EpochProof | None:
         if (
             checkpoint is not None
             and checkpoint.height > store.chain.base.height
+            # This checkpoint would replace the current one's approval, which may yet turn out to be forged (§19).
+            and not any(claimed.height > store.state.height for claimed in store.claimed_blocks)
             and (commit := store.chain.block(height)[1])
         ):
             return epoch_proof(commit, store.chain.entries_of(height), store.chain.locate(entry.sequence)[1])

@@ -160,6 +160,8 @@ class StateVerifier:
                 approval = self.epoch_chain.check_proof(line)
                 # Former voters can still sign a block of their own epoch, which must not vouch for a later state.
                 require(line.checkpoint.height < approval.height, "the checkpoint is not older than its approval")
+                # A node prunes nothing until it has reached the blocks of all these proofs.
+                require(approval.voters == self.epoch_chain.latest.digest, "an epoch proof is newer than the approval")
                 self.decision = line
                 self._checkpoint = line.checkpoint
             return line
