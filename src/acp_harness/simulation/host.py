@@ -186,7 +186,8 @@ class Host:
         self.store = Store.attach(self.disk, world.genesis)
         # In a scenario with approvers, the last voter has no policy and votes as the approvers do.
         follows_approvers = world.scenario.statements and self.voter == world.names[-1]
-        # With an odd seed, the node's epochs.json is as new as any running node's audit log, as after `acp join`.
+        # In every second scenario with membership changes, the node's epochs.json is as new as any running node's
+        # audit log, as after `acp join`.
         stores = [host.store for hosts in world.by_voter.values() for host in hosts if host.core or host is self]
         self.core = Core(
             self.voter,
@@ -207,7 +208,7 @@ class Host:
             ),
             settings=world.settings,
             known=epoch_chain_of(max(stores, key=lambda store: store.state.height))
-            if world.scenario.seed % 2
+            if world.scenario.epochs and world.scenario.seed % 2
             else None,
         )
         self._final_answers.clear()
