@@ -23,12 +23,11 @@ from replication.api.messages.tool_calls.grants import ProposeGrantRequest
 from replication.api.messages.voting import SubmitStatementRequest
 from replication.api.methods import CALLS
 from replication.errors import CallerError
-from replication.node.rpc.client_service import ClientService
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
-from replication.node.server import create_core, service_method
+from replication.node.server import client_services, create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
@@ -96,7 +95,7 @@ class InProcessNode:
             PermitDiagnostics(self._permits, self._driver, lambda: None),
             self._permits.pipeline.log,
             ApprovalService(self._driver),
-            ClientService(VOTER, self.genesis, self._driver, pins, _no_host),
+            *client_services(self.genesis, self._driver, pins, _no_host),
         )
 
     @property

@@ -47,7 +47,7 @@ reason = "test"
 """
 
 ANY_PAYER = Edit(
-    "node/rpc/client_service.py",
+    "node/rpc/voting_service.py",
     "requested_by=requested_by,",
     "requested_by=request.evidence.get('client', requested_by), reserve='reserve' in request.evidence,",
 )

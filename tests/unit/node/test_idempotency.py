@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from replication.node.errors import RequestRejectedError
-from replication.node.rpc.client_service import IdempotencyCache
+from replication.node.rpc.idempotency import IdempotencyCache
 from replication.node.runtime import quotas
 
 

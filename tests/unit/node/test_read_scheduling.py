@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from replication._util.codec import encode
 from replication.node.errors import NodeStoppingError
-from replication.node.rpc import client_service
+from replication.node.rpc import paging
 from replication.node.runtime import quotas
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.peers import PeerConnections
@@ -145,7 +145,6 @@ class FakeDriver:
 def test_pagination_respects_size_limits_and_returns_every_item(sizes: list[int], size: int, max_bytes: int) -> None:
     driver = FakeDriver()
     texts = [f"{number}:{'x' * length}" for number, length in enumerate(sizes)]
-    service: Any = SimpleNamespace(_driver=driver)
 
     def read(_: object, after: int, count: int) -> list[tuple[int, str]]:
         return [(cursor, texts[cursor - 1]) for cursor in range(after + 1, len(texts) + 1)][:count]
@@ -154,14 +153,14 @@ def test_pagination_respects_size_limits_and_returns_every_item(sizes: list[int]
         pages = []
         cursor = 0
         while True:
-            items, cursor = await client_service.ClientService._page(service, cursor, size, read)
+            items, cursor = await paging.read_page(cast("Driver", driver), cursor, size, read)
             pages.append(items)
             if not cursor:
                 return pages
             assert items, "a page that has a successor is not empty"
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(client_service, "PAGE_BYTES", max_bytes)
+        patch.setattr(paging, "PAGE_BYTES", max_bytes)
         pages = asyncio.run(all_pages())
     assert [item for items in pages for item in items] == texts
     assert driver.max_batch <= quotas.READ_BATCH_SIZE

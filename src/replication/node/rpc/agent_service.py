@@ -23,7 +23,9 @@ from replication.api.messages.agents import (
     HeldAgent,
     HeldAgents,
     HoldDetail,
+    Holds,
     ListHeldAgentsRequest,
+    ListHoldsRequest,
     PendingCallInfo,
 )
 from replication.api.messages.cluster import ClusterStatus
@@ -31,6 +33,7 @@ from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, 
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.node.errors import NoQuorumError
 from replication.node.metrics.exporter import not_ready_reason
+from replication.node.rpc.proposal_responses import holds_on_agent
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import READ_BATCH_SIZE
@@ -59,7 +62,7 @@ class AgentService:
     async def list_held_agents(self, request: ListHeldAgentsRequest, _caller: Caller) -> HeldAgents:
         """Return a page of the agents that have one kind of hold, or the holds on the agents that the request names."""
         _require_one_selection(request.names, request.action or request.prefix or request.after or request.page_size)
-        require_current(self._status())
+        _require_current(self._status())
         if request.names:
             return HeldAgents(await self._describe(request.names, MAX_LISTED_HOLDS), has_more=False)
         size = _page_size(request.page_size)
@@ -68,12 +71,23 @@ class AgentService:
 
     async def get_agent(self, request: GetAgentRequest, _caller: Caller) -> AgentRecord:
         """Return all holds on an agent and on its parents, and the pending calls of the agent and its sub-agents."""
-        require_family("name", request.name)
-        require_current(self._status())
+        _require_family("name", request.name)
+        _require_current(self._status())
         calls = await self._driver.read(lambda store: _pending_calls(store.state, request.name))
         held = await self._describe(lineage(request.name), None)
         holds = tuple(hold for agent in held for hold in agent.holds)
         return AgentRecord(holds, tuple(calls[:MAX_LISTED_CALLS]), len(calls))
+
+    async def list_holds(self, request: ListHoldsRequest, _caller: Caller) -> Holds:
+        """Return the holds on an agent and on its parent agents.
+
+        Raises:
+            NoQuorumError: This node may be out of date.
+        """
+        _require_family("target", request.target)
+        # The client builds a release from this response, and may submit it to another node.
+        _require_current(self._status())
+        return await self._driver.read(lambda store: holds_on_agent(store.state, request.target))
 
     async def list_seen_agents(self, request: ListSeenAgentsRequest, _caller: Caller) -> SeenAgents:
         """Return a page of the agents that this voter has seen calling, or those that the request names."""
@@ -103,13 +117,13 @@ class AgentService:
         )
 
 
-def require_family(field: str, name: str) -> None:
+def _require_family(field: str, name: str) -> None:
     """Reject a request unless its field names an agent or all agents."""
     if not is_family(name):
         raise field_error(field, f"must be {EVERY_TARGET}, or an agent name that has {AGENT_FORM}")
 
 
-def require_current(status: ClusterStatus) -> None:
+def _require_current(status: ClusterStatus) -> None:
     """Raise `NoQuorumError` if the node's list of holds may be out of date."""
     if problem := not_ready_reason(status):
         raise NoQuorumError(f"This node's list of holds may be out of date: {problem}. Use another node.")

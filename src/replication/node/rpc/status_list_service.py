@@ -11,19 +11,43 @@ from hashlib import sha256
 
 from replication._util.limits import MAX_HEAD_WAIT_SECONDS
 from replication._util.tasks import wait_at_most
+from replication._util.times import host_time_ms
+from replication.api.messages.audit import GetStatusListFileRequest, StatusListFile
+from replication.node.errors import RequestRejectedError
+from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
+from replication.node.runtime.status import RpcReason
 from replication.node.storage.status_list_files import StatusListFiles
+from replication.protocol.crypto.roles import Role
 from replication.protocol.verify.status_list import HEAD_FILE
 
 
 class StatusListService:
-    """The service through which `ClientService` returns the files of a node's status list."""
+    """The gRPC handler that returns the files of a node's status list."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._files = StatusListFiles()
+        self.requested_ms: dict[str, int] = {}
+        """The time at which each executor last requested the list. Only an epoch's executors are added."""
 
-    async def file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
+    async def get_status_list_file(self, request: GetStatusListFileRequest, caller: Caller) -> StatusListFile:
+        """Return one file of the status list."""
+        core = self._driver.core
+        identity = caller.identity
+        if identity.role is Role.EXECUTOR and any(
+            executor.id == identity.name for executor in core.application.epoch.executors
+        ):
+            self.requested_ms[identity.name] = host_time_ms()
+        content = await self._file(request.name, request.if_none_match, request.wait_ms / 1000)
+        if content is None:
+            raise RequestRejectedError(
+                RpcReason.UNKNOWN_FILE,
+                (f"File {request.name!r} is not part of a recent status list of {core.voter}. Fetch head.json again."),
+            )
+        return StatusListFile(content)
+
+    async def _file(self, name: str, unless: str = "", wait_seconds: float = 0) -> bytes | None:
         """Return a file of the status list, or None if no file has that name.
 
         If the head has the SHA-256 hash `unless`, or no quorum has signed it yet, wait up to `wait_seconds` for a new
@@ -41,4 +65,4 @@ class StatusListService:
         if sha256(raw).hexdigest() != unless and (replica.certificate or replica.fresh):
             return raw
         await wait_at_most(min(wait_seconds, MAX_HEAD_WAIT_SECONDS), changed.wait())
-        return await self.file(name)
+        return await self._file(name)
