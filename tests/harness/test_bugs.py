@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 from tests.docs.pages import DOCS
 from tests.mutation.mutants import MUTANTS, MUTANTS_BY_GUARANTEE
-from tests.mutation.quotations import ALL_BUGS, stale_quotation
+from tests.mutation.quotations import ALL_BUGS, SOURCES, stale_quotation
 from tests.mutation.runner import Mutant, first_failure
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
@@ -27,13 +27,10 @@ from acp_harness.bugs import (
     DEPLOYMENT,
     ENUMERATED,
     NODE_BUGS,
-    PACKAGE_DIR,
     SCENARIO_BUGS,
     STRATEGIES,
     TWINS,
     Bug,
-    Edit,
-    edited_sources,
     find_bug,
     inject,
 )
@@ -44,6 +41,7 @@ from acp_harness.simulation.enumeration import Case, rows
 from acp_harness.simulation.families import FAMILIES
 from acp_harness.simulation.signatures import fast_signatures
 from acp_harness.simulation.strategies import matching
+from acp_harness.source_edits import Edit, edited_sources
 
 
 def undefined_names(source: str) -> set[str]:
@@ -61,21 +59,29 @@ def undefined_names(source: str) -> set[str]:
 
 @cache
 def original_undefined_names(file: str) -> set[str]:
-    return undefined_names((PACKAGE_DIR / file).read_text(encoding="utf-8"))
+    return undefined_names(SOURCES[file])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", ALL_BUGS.values(), ids=ALL_BUGS.keys())
 def test_seeded_bug_patch_applies_at_exactly_one_place_and_compiles(bug: Bug | Mutant) -> None:
     assert all(edit.old != edit.new for edit in bug.edits)
-    for file, source in edited_sources(bug.edits).items():
-        compile(source, file, "exec", dont_inherit=True)
-        assert undefined_names(source) <= original_undefined_names(file)
+    for file, source in edited_sources(bug.edits, SOURCES).items():
+        if file.endswith(".py"):
+            compile(source, file, "exec", dont_inherit=True)
+            assert undefined_names(source) <= original_undefined_names(file)
 
 
 @pytest.mark.parametrize(
     "change",
-    [{"old": "no such text"}, {"old": " "}, {"file": "moved.py"}, {"keyword": "renamed"}, {"test_file": "moved.py"}],
+    [
+        {"old": "no such text"},
+        {"old": " "},
+        {"where": "renamed"},
+        {"where": "replication/moved.py"},
+        {"keyword": "renamed"},
+        {"test_file": "moved.py"},
+    ],
     ids=str,
 )
 def test_quotation_check_reports_each_kind_of_stale_mutant(change: dict[str, str]) -> None:
@@ -132,17 +138,9 @@ def test_no_mutant_repeats_another() -> None:
     assert len({(mutant.test_file, mutant.keyword, *mutant.edits) for mutant in MUTANTS.values()}) == len(MUTANTS)
 
 
-@pytest.mark.parametrize("old", ["text that is not in the file", "class "], ids=["missing", "ambiguous"])
-def test_source_patch_is_rejected_unless_it_matches_exactly_once(old: str) -> None:
-    with pytest.raises(ValueError, match="exactly once"):
-        edited_sources([Edit("errors.py", old, "")])
-
-
-@pytest.mark.parametrize(
-    ("file", "error"), [("errors.py", "PeerError"), ("../agent_consensus/errors.py", "CallerError")]
-)
-def test_child_process_imports_patched_source(file: str, error: str) -> None:
-    edit = Edit(file, f"class {error}(", f'print("injected")\nclass {error}(')
+@pytest.mark.parametrize(("package", "error"), [("replication", "PeerError"), ("agent_consensus", "CallerError")])
+def test_child_process_imports_patched_source(package: str, error: str) -> None:
+    edit = Edit(f"{package}.errors.{error}", f"class {error}(", f'print("injected")\nclass {error}(')
     with inject([edit]) as environment:
         output = subprocess.check_output([sys.executable, "-P", "-c", "import replication.errors"], env=environment)
     assert output == b"injected\n"
@@ -150,7 +148,7 @@ def test_child_process_imports_patched_source(file: str, error: str) -> None:
 
 def test_mutation_runner_raises_on_invalid_mutant() -> None:
     mutant = MUTANTS["progress/idle-commands-never-deferred"]
-    broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.file, mutant.old, "if entry.no_such_field:")
+    broken = Mutant("broken", mutant.test_file, mutant.keyword, mutant.where, mutant.old, "if entry.no_such_field:")
     with pytest.raises(RuntimeError, match="AttributeError"):
         first_failure(broken)
 

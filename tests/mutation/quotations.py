@@ -9,15 +9,17 @@ from typing import Final
 from tests.mutation.mutants import MUTANTS
 from tests.mutation.runner import REPOSITORY, Mutant
 
-from acp_harness.bugs import BUGS, NODE_BUGS, Bug, edited_sources
+from acp_harness.bugs import BUGS, NODE_BUGS, Bug
+from acp_harness.source_edits import edited_sources, read_sources
 
 ALL_BUGS: Final[dict[str, Bug | Mutant]] = {**{bug.name: bug for bug in (*BUGS, *NODE_BUGS)}, **MUTANTS}
+SOURCES: Final = read_sources()
 
 
 def stale_quotation(bug: Bug | Mutant) -> str | None:
     """Return why a seeded bug no longer matches the source code or its tests, or None if it does."""
     try:
-        edited_sources(bug.edits)
+        edited_sources(bug.edits, SOURCES)
         if isinstance(bug, Mutant):
             tests = re.findall(r"^(?:async )?def (test_\w+)", (REPOSITORY / bug.test_file).read_text("utf-8"), re.M)
             if not any(bug.keyword in name for name in tests):

@@ -12,7 +12,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from acp_harness.bugs import Edit, broken_edit_error, inject
+from acp_harness.bugs import broken_edit_error, inject
+from acp_harness.source_edits import Edit
 
 REPOSITORY: Final = Path(__file__).parents[2]
 
@@ -25,22 +26,22 @@ class Mutant:
         name: The faulty behavior, as it appears in the test ID.
         test_file: The test file, relative to the repository.
         keyword: A substring of the names of the tests to run. An empty string selects the whole file.
-        file: The source file to change, relative to the `replication` package.
-        old: The source text of the safety check. It must occur exactly once in the file.
+        where: The name of the function or other definition to change, as in `Edit`.
+        old: The source text of the safety check. It must occur exactly once in that definition.
         new: The replacement text.
     """
 
     name: str
     test_file: str
     keyword: str
-    file: str
+    where: str
     old: str
     new: str
 
     @property
     def edits(self) -> tuple[Edit, ...]:
         """The source edits that inject the bug."""
-        return (Edit(self.file, self.old, self.new),)
+        return (Edit(self.where, self.old, self.new),)
 
 
 def first_failure(mutant: Mutant) -> str | None:

@@ -15,7 +15,8 @@ from tests.support.enforcer.pending_calls import new_agent, pending_ids
 from tests.support.node.volumes import cluster_on_small_volumes, fill
 from tests.support.real_cluster import Cluster, run_acp, until
 
-from acp_harness.bugs import Edit, inject
+from acp_harness.bugs import inject
+from acp_harness.source_edits import Edit
 from agent_consensus.results import AgentStatus
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.admin.local.local_cluster import ACP
@@ -47,7 +48,7 @@ reason = "test"
 """
 
 ANY_PAYER = Edit(
-    "node/rpc/voting_service.py",
+    "_propose_for",
     "requested_by=requested_by,",
     "requested_by=request.evidence.get('client', requested_by), reserve='reserve' in request.evidence,",
 )
