@@ -16,7 +16,8 @@ from replication._util.codec import decode, encode
 from replication._util.files import write_private
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backup_restore import restore
+from replication.admin.hosts.backups import back_up
 from replication.errors import OperatorError
 from replication.node.errors import NodeDirectoryInUseError
 from replication.node.setup.config import read_config, write_config

@@ -17,7 +17,7 @@ from tests.support.release import FORMATS, PASSPHRASE, RELEASES, VOTER
 
 from replication import __version__
 from replication._util.codec import decode
-from replication.admin.hosts.backups import replayed, restore
+from replication.admin.hosts.backup_restore import replayed, restore
 from replication.cli.common.main import ExitCode
 from replication.enforcer.sidecar.native import openapi_document
 from replication.errors import VerificationError

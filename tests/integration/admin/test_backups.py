@@ -17,7 +17,8 @@ from replication._util.errors import KeyFileError
 from replication._util.files import seal, write_private
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backups import back_up, restore, restore_settings
+from replication.admin.hosts.backup_restore import restore, restore_settings
+from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.errors import OperatorError
 from replication.node.setup.config import read_config, write_config
@@ -260,7 +261,7 @@ def test_restore_reports_an_expired_tls_certificate(
     def fail_check(_path: Path) -> None:
         raise OperatorError("the certificate expired")
 
-    monkeypatch.setattr("replication.admin.hosts.backups.check_node_dir", fail_check)
+    monkeypatch.setattr("replication.admin.hosts.backup_restore.check_node_dir", fail_check)
     assert restore(setup.file, tmp_path / "new", lambda: PASSPHRASE).problems == ("the certificate expired",)
 
 

@@ -13,7 +13,8 @@ from replication.admin.enrollment import ca
 from replication.admin.enrollment.ca import fingerprints, renew_clients, renew_locally, rotate, trust
 from replication.admin.enrollment.enroll import create_root_ca
 from replication.admin.enrollment.provision import provision_cluster
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backup_restore import restore
+from replication.admin.hosts.backups import back_up
 from replication.errors import OperatorError
 from replication.node.setup.directory import check_node_dir
 from replication.protocol.crypto.pki import issuing_ca

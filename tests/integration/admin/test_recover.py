@@ -17,7 +17,8 @@ from tests.support.protocol.ledger_builder import NONCE, START_MS, LedgerBuilder
 from tests.support.protocol.status_lists import build_status_list_files, latest_pin, write_status_list
 
 from replication._util.codec import encode
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backup_restore import restore
+from replication.admin.hosts.backups import back_up
 from replication.admin.hosts.recovery import prepare_recovery
 from replication.admin.issuer.tokens import Charter
 from replication.admin.local.rules_file import read_founding_options

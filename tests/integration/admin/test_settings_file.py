@@ -16,8 +16,9 @@ from replication.admin.enrollment import pins
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.admin.errors import BackupError, EnrollmentError
+from replication.admin.hosts.backup_restore import restore, restore_settings
 from replication.admin.hosts.backup_schedule import BackupSeries
-from replication.admin.hosts.backups import back_up, restore, restore_settings
+from replication.admin.hosts.backups import back_up
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
 from replication.errors import CallerError
 from replication.node.rpc.pinned_keys import PinnedKeys

@@ -32,7 +32,8 @@ from agent_consensus import Gate
 from agent_consensus.errors import PermitDeniedError, PermitPendingError
 from replication._util.codec import decode
 from replication.admin.enrollment.provision import configure
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backup_restore import restore
+from replication.admin.hosts.backups import back_up
 from replication.api.messages.voting import ProposalInfo
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.schema.tool_calls.grants import Grant

@@ -19,7 +19,8 @@ from tests.system.admin.test_membership import GrowingCluster
 
 from replication import connect
 from replication.admin.enrollment.provision import configure
-from replication.admin.hosts.backups import back_up, restore
+from replication.admin.hosts.backup_restore import restore
+from replication.admin.hosts.backups import back_up
 from replication.admin.issuer.membership import _last_proposal
 from replication.api.client import AsyncClient, ClientConfig
 from replication.api.messages.voting import ProposalInfo

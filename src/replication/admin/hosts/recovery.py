@@ -27,7 +27,8 @@ from replication._util.codec import encode_pretty
 from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.admin.errors import RecoveryError
-from replication.admin.hosts.backups import back_up, genesis_of_backup, replayed
+from replication.admin.hosts.backup_restore import genesis_of_backup, replayed
+from replication.admin.hosts.backups import back_up
 from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import ReplicationError, VerificationError
 from replication.node.setup.directory import NodeDirectory

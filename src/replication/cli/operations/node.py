@@ -25,7 +25,7 @@ from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
-from replication.admin.hosts import backups, only_voter
+from replication.admin.hosts import backup_restore, backups, only_voter
 from replication.admin.hosts.backup_schedule import BackupSeries, next_name
 from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
@@ -255,10 +255,10 @@ def restore(
     new_backup = _new_backup(ctx, output)
     repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []  # `complete` adds one for the only voter.
 
-    def complete(draft: backups.RestoreDraft) -> None:
+    def complete(draft: backup_restore.RestoreDraft) -> None:
         """Refuse the restore or repair the only voter, while the node directory is still unchanged."""
         if (voter := only_voter.examine(draft, gate or ())) is None:
-            backups.require_no_database(draft)
+            backup_restore.require_no_database(draft)
             entered.pop("node_dir", None)
             reject_options("the other voters readmit this node", **entered)
             reject_options(
@@ -278,7 +278,7 @@ def restore(
     with TemporaryDirectory() as scratch:
         if file is None:  # Any database is newer than a backup without blocks.
             backups.back_up(node_dir, file := Path(scratch, "empty.backup"), None, with_audit_log=False)
-        restored = backups.restore(file, node_dir, passphrase, complete)
+        restored = backup_restore.restore(file, node_dir, passphrase, complete)
     height = restored.height
     repair_fields: dict[str, object] = {}
     readmission = ["The node signs nothing until a commit quorum of the other voters has readmitted it."]
@@ -369,7 +369,7 @@ def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> 
 
 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
-    files, unpinned = backups.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
+    files, unpinned = backup_restore.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
     settings_file = directory / SETTINGS_FILE
     return CommandResult(
         {"settings_file": settings_file, "files": files, "unpinned": unpinned},

@@ -19,7 +19,8 @@ from tests.support.protocol.newer_protocol import NEXT_VERSION, activate_next_ve
 
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
-from replication.admin.hosts import backups
+from replication.admin.hosts.backup_format import BackupHeader
+from replication.admin.hosts.backup_restore import replayed
 from replication.cli.audit.verify import load_epochs, verify
 from replication.cli.common.main import ExitCode, exit_code
 from replication.errors import VerificationError
@@ -118,11 +119,11 @@ def test_replay_stops_at_the_first_block_of_a_newer_protocol_even_if_that_parses
 
 def test_backup_is_executed_only_up_to_a_newer_protocol(tmp_path: Path) -> None:
     builder = upgraded()
-    header = backups._BackupHeader(builder.genesis.raw.decode(), builder.height, 0)
+    header = BackupHeader(builder.genesis.raw.decode(), builder.height, 0)
     blocks = [encode(part) for item in builder.committed for part in (item.block, item.certificate)]
     (tmp_path / "backup").write_bytes(b"\n".join([encode(header), b"", *blocks, b""]))
     with pytest.raises(UpgradeNeededError):
-        backups.replayed(tmp_path / "backup", builder.genesis, tmp_path / "ledger.db")
+        replayed(tmp_path / "backup", builder.genesis, tmp_path / "ledger.db")
 
 
 def test_console_verifier_reports_a_newer_protocol_as_an_error_and_not_as_a_problem(
