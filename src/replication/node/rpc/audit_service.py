@@ -49,7 +49,7 @@ This bounds how long other work waits, because a full block is slow to read.
 """
 
 
-class AuditService:
+class AuditLogService:
     """The gRPC handlers for the audit log of one node. They only read, and callers share the reads that cost most."""
 
     def __init__(self, genesis: Genesis, driver: Driver) -> None:

@@ -31,7 +31,7 @@ from replication.node.runtime.quotas import CALLER
 T = TypeVar("T")
 
 
-class ClusterService:
+class ClusterInfoService:
     """The gRPC handlers for one node's view of the cluster. `cluster_responses` builds their responses."""
 
     def __init__(self, driver: Driver, status: Callable[[], ClusterStatus], requested_ms: Mapping[str, int]) -> None:

@@ -27,7 +27,7 @@ from replication.consensus.approval import APPROVER
 from replication.consensus.holds import QUARANTINE, RELEASE
 from replication.consensus.model import Decision
 from replication.node.rpc.tool_calls.grant_service import GrantService
-from replication.node.rpc.voting_service import SEARCH_SPAN, VotingService, accepted
+from replication.node.rpc.voting_service import SEARCH_SPAN, VoteService, accepted
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.status import RpcReason, field_error
@@ -56,7 +56,7 @@ _Submitted = DeviceSigned[Approval | AddDevice | RemoveDevice | RequestGrant | R
 class DeviceService:
     """The gRPC handler of `SubmitStatement`."""
 
-    def __init__(self, genesis: Genesis, driver: Driver, voting: VotingService, grants: GrantService) -> None:
+    def __init__(self, genesis: Genesis, driver: Driver, voting: VoteService, grants: GrantService) -> None:
         self._genesis = genesis
         self._driver = driver
         self._core = driver.core

@@ -31,7 +31,7 @@ class _CachedRequest(Generic[T]):
 class IdempotencyCache(Generic[T]):
     """A cache of results by request ID, which keeps a retried write from running twice.
 
-    `VotingService` has one cache for votes and one for receipts, and passes each such write to `run_once`. The request
+    `VoteService` has one cache for votes and one for receipts, and passes each such write to `run_once`. The request
     IDs of different callers are kept separate.
 
     A retry joins the running request, or gets its cached result. The newest `quotas.MAX_CACHED_WRITES` results are

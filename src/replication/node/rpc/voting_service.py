@@ -70,7 +70,7 @@ SEARCH_SPAN: Final = 20_000
 """The number of proposals that one search scans, so that its cost does not grow with the audit log."""
 
 
-class VotingService:
+class VoteService:
     """The gRPC handlers for the proposals and votes of one node.
 
     A write asks the core through `Driver.ask`, and then describes the proposal as the database has it. Other services

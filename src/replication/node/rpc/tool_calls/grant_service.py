@@ -16,7 +16,7 @@ from replication.api.messages.voting import (
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys
-from replication.node.rpc.voting_service import VotingService, accepted, read_proposal
+from replication.node.rpc.voting_service import VoteService, accepted, read_proposal
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.status import RpcReason, field_error
@@ -32,7 +32,7 @@ from replication.protocol.schema.tool_calls.grants import VALUE_FORM, Grant, val
 class GrantService:
     """The gRPC handlers that propose, revoke and list grants. A grant is decided like any other proposal."""
 
-    def __init__(self, genesis: Genesis, driver: Driver, pinned_keys: PinnedKeys, voting: VotingService) -> None:
+    def __init__(self, genesis: Genesis, driver: Driver, pinned_keys: PinnedKeys, voting: VoteService) -> None:
         self._genesis = genesis
         self._driver = driver
         self._core = driver.core
