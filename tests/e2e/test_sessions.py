@@ -14,7 +14,7 @@ from tests.support.real_cluster import Cluster, until
 from replication.api.client import ClusterSession, connect
 from replication.api.client.transport import Transport
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo, ProposeRequest
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.connection import ConnectionOptions
 from replication.consensus import (
     AuditEntry,
     ConsensusProtocol,

@@ -13,7 +13,7 @@ from tests.support.ui.served_console import served_console
 
 from agent_consensus import Gate
 from agent_consensus.integrations.langchain import PermitMiddleware
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.connection import ConnectionOptions
 from replication.errors import AgentBlockedError
 from replication.policy.settings import PolicyKind, PolicySettings
 

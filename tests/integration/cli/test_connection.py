@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from replication.admin.enrollment.provision import provision_cluster
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode, main
-from replication.cli.common.options import ConnectionOptions
 
 
 def test_cluster_selection_prefers_options_over_environment(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,7 @@ from tests.support.protocol.certificates import issue
 
 from replication._util.errors import ConfigError, KeyFileError
 from replication._util.files import write_private
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.connection import ConnectionOptions
 from replication.errors import OperatorError
 from replication.node.errors import NodeDirectoryError, NodeDirectoryInUseError
 from replication.node.setup.config import NodeConfig, write_config

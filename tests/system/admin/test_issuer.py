@@ -48,7 +48,7 @@ from replication.admin.issuer.service import IssuerService
 from replication.admin.issuer.tokens import Token, parse_token
 from replication.api.renewal import Renewer
 from replication.cli.common.main import main
-from replication.cli.common.options import trusted_epoch
+from replication.cli.common.trusted_files import trusted_epoch
 from replication.cli.operations.join import join_result
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config

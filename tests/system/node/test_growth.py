@@ -22,8 +22,8 @@ from tests.support.ui.webhooks import Webhook, webhook
 from agent_consensus import PermitClient
 from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
 
 pytestmark = pytest.mark.cluster
 

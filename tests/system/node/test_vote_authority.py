@@ -27,8 +27,8 @@ from replication.admin.enrollment import pins
 from replication.admin.hosts.health import local_channel
 from replication.api.client import Client, ClientConfig
 from replication.api.messages.voting import ProposalInfo
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
 from replication.errors import InvalidArgumentError, PermissionDeniedError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.protocol.crypto.pki import key_digest

@@ -23,7 +23,7 @@ from replication.admin.enrollment.addresses import pick_free_ports
 from replication.admin.enrollment.provision import configure
 from replication.api.client import Client
 from replication.api.renewal import renewal_time
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.connection import ConnectionOptions
 from replication.protocol.crypto import pki
 from replication.ui.notify.watch import EXAMINATIONS
 

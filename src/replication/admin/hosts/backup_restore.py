@@ -26,32 +26,15 @@ from typing import BinaryIO, NamedTuple
 
 from replication._util.codec import decode
 from replication._util.errors import ConfigError, MalformedError
-from replication._util.files import (
-    locked_directory,
-    sync_directory,
-    unseal,
-    write_file,
-    write_private,
-)
+from replication._util.files import locked_directory, sync_directory, unseal, write_file, write_private
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
 from replication.node.errors import StoreDamagedError
-from replication.node.setup.config import (
-    TABLES,
-    format_config,
-    input_files,
-    parse_config,
-    read_config,
-    read_identity,
-)
-from replication.node.setup.directory import (
-    NodeDirectory,
-    check_node_dir,
-    take_lock,
-)
+from replication.node.setup.config import TABLES, format_config, input_files, parse_config, read_config, read_identity
+from replication.node.setup.directory import NodeDirectory, check_node_dir, take_lock
 from replication.node.storage.state_transfer import Installer
 from replication.node.storage.store import Store, Write
 from replication.policy.settings import COPY_DIRECTORY

@@ -20,12 +20,7 @@ import grpc
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
-from replication._util.files import (
-    atomic_write,
-    read_file,
-    seal,
-    write_file,
-)
+from replication._util.files import atomic_write, read_file, seal, write_file
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.errors import BackupError
@@ -35,17 +30,8 @@ from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError
 from replication.node.errors import NodeDirectoryInUseError
 from replication.node.runtime.peers import fetching
-from replication.node.setup.config import (
-    NodeConfig,
-    format_settings,
-    input_files,
-)
-from replication.node.setup.directory import (
-    CheckedNodeDirectory,
-    NodeDirectory,
-    check_node_dir,
-    open_node_dir,
-)
+from replication.node.setup.config import NodeConfig, format_settings, input_files
+from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, check_node_dir, open_node_dir
 from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
 from replication.node.storage.state_transfer import state_lines

@@ -21,13 +21,8 @@ from agent_consensus.results import AgentStatus
 from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.client import AsyncClient, ClientConfig
 from replication.api.messages.agents import HoldDetail
-from replication.cli.common.options import (
-    CLIENT_ROUNDS,
-    ConnectionOptions,
-    JsonOption,
-    connection_flags,
-    stored_agent_name,
-)
+from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions, connection_flags
+from replication.cli.common.options import JsonOption, stored_agent_name
 from replication.cli.common.output import CommandResult, pairs, table
 from replication.cli.common.views import ago
 from replication.errors import CallerError

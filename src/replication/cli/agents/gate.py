@@ -12,15 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from agent_consensus.formats.escape import concat
+from replication.cli.common.discovery import suggest_directory
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import (
-    DirectoryOption,
-    GenesisOption,
-    load_trusted_genesis,
-    parse_agent_name,
-    suggest_directory,
-)
+from replication.cli.common.options import DirectoryOption, GenesisOption, parse_agent_name
 from replication.cli.common.output import CommandResult
+from replication.cli.common.trusted_files import load_trusted_genesis
 from replication.errors import CallerError
 from replication.ui.text.calls import render_agent, render_restriction
 

@@ -22,9 +22,11 @@ from replication.admin.doctor.policy_status import describe_new_limits
 from replication.admin.local.evaluated_voters import node_voter, policy_voters
 from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
+from replication.cli.common.completion import voter_ids
+from replication.cli.common.connection import ConnectionOptions, entered_connection_options
 from replication.cli.common.host_service import NODE_USER, switch_to_service
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions, entered_connection_options, reject_options, voter_ids
+from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult, table
 from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS

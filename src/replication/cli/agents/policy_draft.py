@@ -32,7 +32,8 @@ from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.node_policy import followed_source, local_node_dirs
 from replication.api.client import Client
 from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
-from replication.cli.common.options import ConnectionOptions, connection_flags, is_entered, parse_agent_name
+from replication.cli.common.connection import ConnectionOptions, connection_flags
+from replication.cli.common.options import is_entered, parse_agent_name
 from replication.cli.common.output import CommandResult, is_interactive, note, prompt
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_config

@@ -22,8 +22,9 @@ from replication.admin.local.node_policy import (
     local_node_dirs,
     reload_nodes,
 )
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode, exit_code
-from replication.cli.common.options import ApproversOption, ConnectionOptions, PolicyOption
+from replication.cli.common.options import ApproversOption, PolicyOption
 from replication.cli.common.output import CommandResult, table
 from replication.errors import CallerError
 from replication.policy.errors import PolicyError

@@ -31,19 +31,18 @@ from replication._util.shell import shell_quote
 from replication._util.tasks import run_together
 from replication.cli.agents.gate import GateDirectoryOption, open_gate
 from replication.cli.agents.status_list import MetricsOption, ObjectionMetrics, serve_metrics
+from replication.cli.common.discovery import discover_directory, require_directory
 from replication.cli.common.host_service import SIDECAR_USER, switch_to_owner, switch_to_service
 from replication.cli.common.options import (
     DirectoryOption,
     EpochOption,
     GenesisOption,
-    discover_directory,
     parse_agent_name,
-    require_directory,
     stored_agent_name,
-    trusted_epoch,
 )
 from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import ignoring_job_control, until_stopped
+from replication.cli.common.trusted_files import trusted_epoch
 from replication.enforcer.sidecar.accounts import DEFAULT_OPEN_REQUESTS
 from replication.enforcer.sidecar.callers import ListenerSettings
 from replication.enforcer.sidecar.follower import Follower

@@ -26,8 +26,10 @@ from replication._util.logs import configure_logging
 from replication._util.metrics import MetricDescription
 from replication._util.monitoring import metrics_and_checks, serve_monitoring
 from replication.api.renewal import is_renewal_failing
-from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.options import EpochOption
 from replication.cli.common.signals import run_service
+from replication.cli.common.trusted_files import trusted_epoch
 from replication.enforcer.errors import StatusListUnusableError
 from replication.enforcer.gate.cache import age_seconds
 from replication.enforcer.gate.mirror import serve_mirror

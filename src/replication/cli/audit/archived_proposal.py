@@ -26,7 +26,7 @@ from replication.cli.audit.archive_reader import (
     ArchiveReader,
     parse_line,
 )
-from replication.cli.common.options import ConnectionOptions
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.output import note
 from replication.errors import NotFoundError, RemoteError, VerificationError
 from replication.node.errors import ArchivedError

@@ -17,14 +17,11 @@ from replication.api.client.config import genesis_of
 from replication.cli.audit.archive_files import confirm_early_blocks, expand, local_archives, warn_of_sole_voter
 from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
 from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
-from replication.cli.common.options import (
-    CLIENT_ROUNDS,
-    ConnectionOptions,
-    GenesisOption,
-    load_trusted_epochs,
-    voter_ids,
-)
+from replication.cli.common.completion import voter_ids
+from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions
+from replication.cli.common.options import GenesisOption
 from replication.cli.common.output import CommandResult, note, pairs, plain_string, table
+from replication.cli.common.trusted_files import load_trusted_epochs
 from replication.consensus.model import VoteValue
 from replication.errors import UnknownNodeError
 from replication.protocol.verify.epochs import EpochChain

@@ -23,7 +23,7 @@ from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient, Client
 from replication.api.client.config import genesis_of
 from replication.cli.audit.archive_files import confirm_early_blocks, local_archives
-from replication.cli.common.options import CLIENT_ROUNDS, ConnectionOptions
+from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError

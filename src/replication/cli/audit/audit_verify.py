@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from replication.api.client import Client
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, progress_bar, result_line, table
 from replication.errors import DataLossError, RemoteError, ResponseError
 from replication.protocol.errors import UpgradeNeededError

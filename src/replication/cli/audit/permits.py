@@ -19,7 +19,8 @@ from replication._util.codec import encode
 from replication._util.times import host_time_ms, parse_time
 from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
-from replication.cli.common.options import ConnectionOptions, parse_agent_name, reject_options
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.options import parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped

@@ -26,9 +26,10 @@ from rich.console import RenderableType
 
 from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines, warn_of_sole_voter
 from replication.cli.common.host_service import USERS, switch_to_service
-from replication.cli.common.options import DirectoryOption, GenesisOption, load_trusted_epochs
+from replication.cli.common.options import DirectoryOption, GenesisOption
 from replication.cli.common.output import CommandResult, pairs, progress_bar, result_line, table
 from replication.cli.common.permit_views import audit_report
+from replication.cli.common.trusted_files import load_trusted_epochs
 from replication.cli.common.views import call_fields
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, VerificationError

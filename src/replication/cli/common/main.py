@@ -455,7 +455,7 @@ def _load(location: str) -> Callable[..., int]:
     if not is_supported(location):
         note(*CONTAINER_ADVICE)
         sys.exit(ExitCode.OPERATOR)
-    from replication.cli.common.options import as_command
+    from replication.cli.common.typer_adapter import as_command
 
     module, function = location.split(":")
     return as_command(getattr(import_module(module, "replication.cli"), function))
@@ -463,7 +463,7 @@ def _load(location: str) -> Callable[..., int]:
 
 def _has_default_cluster() -> bool:
     """Return whether the environment selects a cluster for commands that have no connection options."""
-    from replication.cli.common.options import ConnectionOptions
+    from replication.cli.common.connection import ConnectionOptions
 
     return ConnectionOptions().with_defaults() != ConnectionOptions()
 

@@ -25,8 +25,9 @@ from replication.api.client import Client
 from replication.api.messages.tool_calls.reviews import GrantOffer
 from replication.api.messages.voting import ProposalInfo
 from replication.cli.common import views
+from replication.cli.common.completion import proposal_ids
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import DeviceOption, YesOption, normalize_proposal_id, proposal_ids
+from replication.cli.common.options import DeviceOption, YesOption, normalize_proposal_id
 from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
 from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError

@@ -14,7 +14,8 @@ from typing import Annotated, Final
 import typer
 
 from replication.api.client import ClientConfig
-from replication.cli.common.options import ConnectionOptions, JsonOption
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.options import JsonOption
 from replication.cli.common.output import CommandResult, note, print_results
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError

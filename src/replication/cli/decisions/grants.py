@@ -12,7 +12,8 @@ from agent_consensus.formats.escape import concat
 from replication.api.client import Client
 from replication.api.messages.tool_calls.grants import GrantPage, ListGrantsRequest
 from replication.api.messages.tool_calls.reviews import GrantInfo
-from replication.cli.common.options import DeviceOption, connection_flags, normalize_proposal_id, reject_options
+from replication.cli.common.connection import connection_flags
+from replication.cli.common.options import DeviceOption, normalize_proposal_id, reject_options
 from replication.cli.common.output import CommandResult, Verbatim
 from replication.cli.decisions.deciders import decider_for
 from replication.errors import UsageError

@@ -16,7 +16,9 @@ from replication.cli.audit.archive_files import ArchivesOption, confirm_early_bl
 from replication.cli.audit.audit import write_lines
 from replication.cli.audit.verify import render_certificate
 from replication.cli.common import views
-from replication.cli.common.options import ConnectionOptions, OutputOption, ProposalArgument, connection_flags
+from replication.cli.common.completion import ProposalArgument
+from replication.cli.common.connection import ConnectionOptions, connection_flags
+from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
 from replication.protocol.errors import OutgrownError

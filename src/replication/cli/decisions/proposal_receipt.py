@@ -6,7 +6,9 @@ from typing import Annotated, Literal
 
 from replication._util.times import host_time_ms
 from replication.cli.common import views
-from replication.cli.common.options import ConnectionOptions, ProposalArgument, RequestIdOption, YesOption
+from replication.cli.common.completion import ProposalArgument
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.options import RequestIdOption, YesOption
 from replication.cli.common.output import CommandResult, confirm, pairs
 from replication.cli.decisions.service_execute import executor_name
 from replication.errors import CallerError

@@ -20,9 +20,11 @@ from replication.admin.executor.actions import run_command, send_webhook
 from replication.admin.executor.executor import ActionHandler, Executor
 from replication.admin.executor.journal import Journal
 from replication.api.client import AsyncClient, ClientConfig
-from replication.cli.common.options import ConnectionOptions, EpochOption, trusted_epoch
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.options import EpochOption
 from replication.cli.common.output import note
 from replication.cli.common.signals import run_service
+from replication.cli.common.trusted_files import trusted_epoch
 from replication.consensus.holds import SELF_EXECUTING
 from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import CallerError

@@ -7,7 +7,8 @@ from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
 from replication.cli.audit.archive_files import ArchivesOption
 from replication.cli.common import views
-from replication.cli.common.options import ConnectionOptions, ProposalArgument
+from replication.cli.common.completion import ProposalArgument
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.output import CommandResult
 from replication.cli.decisions.grants import grants_in_force
 from replication.errors import NotFoundError

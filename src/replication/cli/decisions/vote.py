@@ -15,8 +15,9 @@ from replication.api.client.async_client import GRACE_MS
 from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ProposalInfo
 from replication.cli.common import views
+from replication.cli.common.completion import ProposalArgument
 from replication.cli.common.key_file import KeyFile, read_confirmed
-from replication.cli.common.options import DeviceOption, ProposalArgument, RequestIdOption, WaitOption, YesOption
+from replication.cli.common.options import DeviceOption, RequestIdOption, WaitOption, YesOption
 from replication.cli.common.output import CommandResult, confirm, note
 from replication.cli.decisions.propose import POLL_SECONDS, describe_agent_status, wait_for_receipt
 from replication.errors import (

@@ -21,8 +21,9 @@ from replication.admin.doctor.examination import (
     local_status_list,
 )
 from replication.api.client.config import genesis_of
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.discovery import require_directory
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions, require_directory
 from replication.cli.common.output import CommandResult, note, table
 from replication.cli.local.doctor_enforcer import check_enforcer, is_enforcer
 from replication.cli.local.doctor_policy_files import check_stopped_policies

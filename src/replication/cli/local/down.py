@@ -6,7 +6,8 @@ from typing import Annotated
 
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.local_cluster import remove_stale_pid_file, running_pid, stop_pids
-from replication.cli.common.options import DirectoryOption, require_directory
+from replication.cli.common.discovery import require_directory
+from replication.cli.common.options import DirectoryOption
 from replication.cli.common.output import CommandResult, note
 
 

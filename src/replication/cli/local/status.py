@@ -44,8 +44,9 @@ from replication.api.client.config import genesis_of
 from replication.api.client.epochs import fetch_epochs
 from replication.api.messages.cluster import ClusterStatus, ExecutorInfo, PolicyInfo, VoterState, shadow_agents
 from replication.api.messages.voting import Summary
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions, reject_options
+from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult, note, table
 from replication.errors import RemoteError, ReplicationError, VerificationError
 from replication.protocol.verify.epochs import EpochChain

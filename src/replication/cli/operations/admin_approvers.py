@@ -18,15 +18,9 @@ from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
 from replication.api.client import Client
 from replication.cli.common.key_file import KeyFile
-from replication.cli.common.options import (
-    DirectoryOption,
-    GenesisOption,
-    WaitOption,
-    WindowOption,
-    YesOption,
-    load_trusted_genesis,
-)
+from replication.cli.common.options import DirectoryOption, GenesisOption, WaitOption, WindowOption, YesOption
 from replication.cli.common.output import CommandResult, confirm, table
+from replication.cli.common.trusted_files import load_trusted_genesis
 from replication.cli.operations.admin_voters import propose_change
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey

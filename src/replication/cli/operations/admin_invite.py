@@ -26,9 +26,11 @@ from replication._util.files import read_if_present
 from replication._util.host.systemd import TMPFILES
 from replication._util.shell import shell_quote
 from replication.admin.hosts import host_services
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.discovery import suggest_directory
 from replication.cli.common.host_service import NODE_USER
 from replication.cli.common.installed_host import run_as
-from replication.cli.common.options import ConnectionOptions, DirectoryOption, suggest_directory
+from replication.cli.common.options import DirectoryOption
 from replication.cli.common.output import CommandResult, confirm
 from replication.cli.decisions.console import DIRECTORY, normalize_origin
 from replication.cli.decisions.vote import check_change, vote

@@ -26,8 +26,9 @@ from replication.admin.hosts.recovery import (
     prepare_recovery,
 )
 from replication.admin.local.rules_file import read_rules
-from replication.cli.common.options import EpochOption, load_trusted_epochs
+from replication.cli.common.options import EpochOption
 from replication.cli.common.output import CommandResult, table
+from replication.cli.common.trusted_files import load_trusted_epochs
 from replication.errors import CallerError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Predecessor

@@ -16,7 +16,8 @@ import typer
 
 from replication._util.codec import encode
 from replication.api.client import Client
-from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds, voter_ids
+from replication.cli.common.completion import voter_ids
+from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds
 from replication.cli.common.output import CommandResult, table
 from replication.cli.common.views import describe_update, epochs_for
 from replication.cli.decisions.propose import proposal_result, submit_proposal

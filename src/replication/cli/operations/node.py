@@ -29,8 +29,9 @@ from replication.admin.hosts import backup_restore, backups, only_voter
 from replication.admin.hosts.backup_schedule import BackupSeries, next_name
 from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
+from replication.cli.common.discovery import require_node_dir
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import is_entered, reject_options, require_node_dir
+from replication.cli.common.options import is_entered, reject_options
 from replication.cli.common.output import CommandResult, confirm, is_interactive
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError

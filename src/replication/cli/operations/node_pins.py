@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from replication.admin.enrollment import pins
-from replication.cli.common.options import require_node_dir
+from replication.cli.common.discovery import require_node_dir
 from replication.cli.common.output import CommandResult
 from replication.cli.operations.node import NodeDirOption
 

@@ -13,9 +13,9 @@ from replication._util.logs import configure_logging
 from replication._util.toml import read_toml
 from replication.admin.hosts.host_services import VIEWERS
 from replication.api.client import AsyncClient, ClientConfig
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.host_service import switch_to_owner
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import ConnectionOptions
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError, OperatorError

@@ -22,16 +22,11 @@ from replication.api.messages.audit import (
     ListEpochsRequest,
     VerifyChainRequest,
 )
-from replication.api.messages.voting import (
-    WatchRequest,
-)
+from replication.api.messages.voting import WatchRequest
 from replication.errors import VerificationError
 from replication.node.errors import ArchivedError, StoreDamagedError
 from replication.node.rpc.paging import read_page
-from replication.node.rpc.proposal_responses import (
-    bare_entry_info,
-    entry_info,
-)
+from replication.node.rpc.proposal_responses import bare_entry_info, entry_info
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import READ_PAUSE_FACTOR, Driver
 from replication.node.runtime.quotas import PAGE_BYTES, READ_BATCH_SIZE, create_node_task

@@ -15,14 +15,8 @@ from replication._util.codec import decode, digest_of
 from replication._util.errors import MalformedError
 from replication._util.tasks import share
 from replication._util.times import host_time_ms
-from replication.api.messages.tool_calls.grants import (
-    ProposeGrantRequest,
-)
-from replication.api.messages.voting import (
-    ProposeRequest,
-    StatementInfo,
-    SubmitStatementRequest,
-)
+from replication.api.messages.tool_calls.grants import ProposeGrantRequest
+from replication.api.messages.voting import ProposeRequest, StatementInfo, SubmitStatementRequest
 from replication.consensus.approval import APPROVER
 from replication.consensus.holds import QUARANTINE, RELEASE
 from replication.consensus.model import Decision

@@ -41,11 +41,7 @@ from replication.node.errors import ArchivedError, RequestRejectedError
 from replication.node.rpc.idempotency import IdempotencyCache
 from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys
-from replication.node.rpc.proposal_responses import (
-    open_proposals,
-    past_votes,
-    proposal_info,
-)
+from replication.node.rpc.proposal_responses import open_proposals, past_votes, proposal_info
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import Driver

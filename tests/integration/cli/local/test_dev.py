@@ -10,8 +10,8 @@ import pytest
 from agent_consensus._discovery import dev_directory
 from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.dev_directory import CLUSTER_NAME, claim
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode, main
-from replication.cli.common.options import ConnectionOptions
 from replication.cli.local import dev, dev_container, dev_sample
 from replication.errors import UnavailableError
 from replication.policy.file.loading import parse_policy, read_policy

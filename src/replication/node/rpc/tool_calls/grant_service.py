@@ -10,9 +10,7 @@ from replication.api.messages.tool_calls.grants import (
     ProposeGrantRequest,
     RevokeGrantRequest,
 )
-from replication.api.messages.voting import (
-    ProposalInfo,
-)
+from replication.api.messages.voting import ProposalInfo
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys

@@ -1,0 +1,76 @@
+"""Shell completion of voter IDs and proposal IDs. After an error, it offers nothing and prints nothing."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from dataclasses import fields
+from pathlib import Path
+from typing import Annotated, Any, Final
+
+import typer
+
+from agent_consensus.formats.escape import printable
+from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.host_service import RunAsService
+from replication.cli.common.options import normalize_proposal_id
+from replication.errors import ReplicationError
+
+COMPLETION_TIMEOUT_SECONDS: Final = 1.0
+
+MAX_RECENT_PROPOSALS: Final = 20
+"""The number of recent proposals to suggest when no proposal is open."""
+
+
+def voter_ids(ctx: typer.Context) -> list[str]:
+    """Return the voter IDs in the selected cluster's genesis file for shell completion, or no IDs on an error."""
+    try:
+        options = _entered_options(ctx)
+        with ((options.directory or options.node_dir or Path()) / "genesis.json").open("rb") as file:
+            voters = json.loads(file.read(MAX_GENESIS_BYTES))["voters"]
+        return _printable_sorted(str(voter["id"]) for voter in voters)
+    except (ReplicationError, OSError, ValueError, LookupError, TypeError, RecursionError):
+        return []
+
+
+def proposal_ids(ctx: typer.Context) -> list[str]:
+    """Return the proposal IDs to offer in shell completion.
+
+    These are the open proposals, or the most recent proposals if none is open. After an error the result is empty.
+    """
+    try:
+        with _entered_options(ctx).open() as client:
+            open_ids = [item.id for item in client.list_proposals("open", timeout_seconds=COMPLETION_TIMEOUT_SECONDS)]
+            count = 0 if open_ids else client.summary(timeout_seconds=COMPLETION_TIMEOUT_SECONDS).total_proposals
+        return _printable_sorted(
+            open_ids or [format_proposal_id(count - past) for past in range(min(count, MAX_RECENT_PROPOSALS))]
+        )
+    except (ReplicationError, OSError, RunAsService):
+        return []
+
+
+def _entered_options(ctx: typer.Context) -> ConnectionOptions:
+    """Return the connection options entered so far, with defaults applied."""
+    values = {item.name: ctx.params.get(item.name) for item in fields(ConnectionOptions)}
+    entered: dict[str, Any] = {name: value for name, value in values.items() if value is not None}
+    return ConnectionOptions(**entered).with_defaults()
+
+
+def _printable_sorted(words: Iterable[str]) -> list[str]:
+    """Sort shell completion candidates, and drop any that contain control characters.
+
+    The candidates may come from an untrusted genesis file.
+    """
+    return sorted(word for word in words if printable(word) == word)
+
+
+ProposalArgument = Annotated[
+    str,
+    typer.Argument(
+        metavar="ID",
+        help="Proposal ID, such as 5 or prop-0005.",
+        callback=normalize_proposal_id,
+        autocompletion=proposal_ids,
+    ),
+]
