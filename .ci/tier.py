@@ -3,6 +3,8 @@
 A suite is a make target. The directory .reports/TIER keeps each suite's output and the summary. For a failed suite, it
 also gets pytest's report and the logs of the nodes. This program uses only the standard library, because it runs
 before anything is installed.
+
+A suite that reports NOT RUN or skips a test is INCOMPLETE. With CI=true it fails, unless .ci/not-run.toml excuses that.
 """
 
 from __future__ import annotations
@@ -17,14 +19,20 @@ import sys
 import tarfile
 import threading
 import time
+import tomllib
 from hashlib import sha256
 from pathlib import Path
 from typing import Final, NamedTuple
 
 NOTABLE_LINE: Final = re.compile(
-    r"^(?:=+ .* in [0-9.]+s.* =+|(?:FAILED|ERROR) tests/.*|(?:NOT RUN|TIME|FAILED|COVERAGE): .*)$", re.M
+    r"^(?:=+ .* in [0-9.]+s.* =+|(?:FAILED|ERROR) tests/.*|SKIPPED .*|(?:NOT RUN|TIME|FAILED|COVERAGE): .*)$", re.M
 )
 """The lines of a suite's output that the summary repeats, such as pytest's totals and the tests that failed."""
+
+NOT_RUN: Final = re.compile(r"^(?:NOT RUN: |SKIPPED \[\d+\] .*?: (?:NOT RUN: )?)(.*?)(?: \(\d+ tests? in .*\))?$", re.M)
+"""A line that says why something did not run. pytest writes the second form for a test that is merely skipped."""
+
+EXCUSES: Final = Path(".ci/not-run.toml")
 
 FAILED_RUN: Final = re.compile(r"^The files of this run remain in (.*)$", re.M)
 """The line with which tests/support/environment.py names the directory of a failed run."""
@@ -62,6 +70,14 @@ def tested_state() -> str | None:
     exported = [f"{name}={value}" for name, value in sorted(os.environ.items()) if value and SELECTING.fullmatch(name)]
     settings = " ".join(filter(None, (MAKE_VARIABLES, *exported)))
     return None if changes else f"commit {commit}" + (f", with {settings}" if settings else "")
+
+
+def unexcused(reasons: list[str]) -> list[str]:
+    """Return those reasons for a NOT RUN that fail a suite. Outside CI none does, because machines differ."""
+    if os.environ.get("CI") != "true":
+        return []
+    excuses = tomllib.loads(EXCUSES.read_text("utf-8"))
+    return [reason for reason in dict.fromkeys(reasons) if not excuses.get(reason)]
 
 
 class Tier:
@@ -116,10 +132,13 @@ class Tier:
         if code and self.is_interrupted:
             return
         output = self._output(suite)
-        outcome = "FAILED" if code else "INCOMPLETE" if re.search("^NOT RUN: ", output, re.M) else "passed"
+        not_run = NOT_RUN.findall(output)
+        refused = unexcused(not_run)
+        outcome = "FAILED" if code or refused else "INCOMPLETE" if not_run else "passed"
         lines = [f"{suite:<13} {outcome} in {time.monotonic() - started:.0f} s", *NOTABLE_LINE.findall(output)]
+        lines += [f'FAILED: CI must run every check. Fix "{reason}", or excuse it in {EXCUSES}.' for reason in refused]
         self.results[suite] = "\n    ".join(lines) + "\n"
-        if code:
+        if outcome == "FAILED":
             self.failed.add(suite)
         for directory in FAILED_RUN.findall(output):
             self._save_failed_run(suite, Path(directory))

@@ -121,6 +121,12 @@ bad:
 	@test -e ../fix
 partial:
 	@echo $@ >>../ran; echo 'NOT RUN: helm is not installed'
+counted:
+	@echo 'NOT RUN: helm is not installed (2 tests in tests/test_a.py, tests/test_b.py)'
+several: partial
+	@echo 'NOT RUN: helm is not installed in version 4'
+pytest:
+	@python -m pytest -c "$$SETTINGS" -p no:cacheprovider $$OPTIONS ../test_probe.py
 edit:
 	@echo $@ >>../ran; touch new.py
 endless:
@@ -138,6 +144,8 @@ class Project:
         self.path = parent / "project"
         self.path.mkdir()
         (self.path / "Makefile").write_text(MAKEFILE)
+        (self.path / ".ci").mkdir()
+        shutil.copy(ROOT / ".ci/not-run.toml", self.path / ".ci")
         self.shell(f"git init -q; echo .reports >.gitignore; {COMMIT}")
         self._ran = parent / "ran"
 
@@ -147,7 +155,8 @@ class Project:
     def start(self, *arguments: str, **variables: str) -> subprocess.Popen[str]:
         self._ran.write_text("")
         command = [sys.executable, str(ROOT / ".ci/tier.py"), "tier", *arguments]
-        return subprocess.Popen(command, cwd=self.path, env=os.environ | variables, stdout=subprocess.PIPE, text=True)
+        environment = os.environ | {"CI": ""} | variables
+        return subprocess.Popen(command, cwd=self.path, env=environment, stdout=subprocess.PIPE, text=True)
 
     def run(self, *arguments: str, **variables: str) -> tuple[int, str]:
         """Run a tier, and return its exit code and its summary."""
@@ -178,6 +187,50 @@ def test_tier_after_a_failure_continues_and_saves_only_the_report_and_logs(proje
     assert all(line in summary for line in ("FAILED tests/test_a.py::test_b", "NOT RUN: helm", "3 passed"))
     with tarfile.open(project.path / ".reports/tier/bad-run.tar.gz") as archive:
         assert archive.getnames() == ["report.xml", "node-1/node.log"]
+
+
+HELM_EXCUSE = '"helm is not installed" = "Helm has no build for this processor."'
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("suite", "ci", "excuses", "expected"),
+    [
+        ("good", "true", "", (0, "passed")),
+        ("partial", "", "", (0, "INCOMPLETE")),
+        ("partial", "true", "", (1, "FAILED")),
+        ("partial", "true", HELM_EXCUSE, (0, "INCOMPLETE")),
+        ("counted", "true", HELM_EXCUSE, (0, "INCOMPLETE")),
+        ("several", "true", HELM_EXCUSE, (1, "FAILED")),
+        ("partial", "true", '"helm is not installed" = ""', (1, "FAILED")),
+    ],
+    ids=["complete", "laptop", "ci", "excused", "excused with count", "only one excused", "excuse without reason"],
+)
+def test_tier_in_ci_fails_for_each_not_run_without_an_excuse(
+    project: Project, suite: str, ci: str, excuses: str, expected: tuple[int, str]
+) -> None:
+    (project.path / ".ci/not-run.toml").write_text(excuses)
+    code, summary = project.run(suite, CI=ci)
+    assert (code, *re.findall(r"^\w+ +(\w+) in \d+ s", summary, re.M)) == expected
+
+
+@pytest.mark.external
+@pytest.mark.parametrize(
+    ("probe", "options"),
+    [
+        ("def test_b(): pytest.skip('no: luck')", ""),
+        ("@pytest.mark.skipif(True, reason='no: luck')\ndef test_b(): pass", "-n 1"),
+        ("def test_b(): pytest.importorskip('absent', reason='no: luck')", ""),
+        ("def test_b(): pytest.skip('NOT RUN: no: luck')", ""),
+    ],
+    ids=["skip", "marker in worker", "import", "without conftest"],
+)
+def test_tier_in_ci_fails_for_a_test_that_pytest_skips(project: Project, probe: str, options: str) -> None:
+    (project.path.parent / "test_probe.py").write_text(f"import pytest\ndef test_a(): pass\n{probe}\n")
+    code, summary = project.run("pytest", CI="true", SETTINGS=str(ROOT / "pyproject.toml"), OPTIONS=options)
+    assert code == 1
+    assert "1 passed, 1 skipped" in summary
+    assert '"no: luck"' in summary
 
 
 @pytest.mark.external
