@@ -2,7 +2,8 @@
 
 The interfaces are counted in the generated references, which a test keeps up to date. The harness and generated code
 are not counted. To measure another checkout, run this file with the Python of that checkout's development environment,
-and pass the checkout's directory. `make lint` passes `--check`, which fails if the product has outgrown its limit.
+and pass the checkout's directory. `make lint` passes `--check`, which fails if the product or a class of the node has
+outgrown its limit.
 """
 
 from __future__ import annotations
@@ -19,28 +20,16 @@ from pathlib import Path
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-BASELINE_COMMIT = "c2212a20"
-BASELINE = {
-    "Statements": 52017,
-    "Modules": 625,
-    "Commands": 72,
-    "Options": 693,
-    "Configuration keys": 144,
-    "RPCs": 41,
-    "Error codes": 140,
-    "Metrics": 66,
-    "Runtime packages": 46,
-    "Runtime packages of the client": 3,
-    "Words outside the reference": 62369,
-}
-"""The output of this program for `BASELINE_COMMIT`, which is release 0.4.0."""
-
 
 def count_statements(source: str) -> int:
     """Count the statements other than imports and docstrings. The result does not depend on formatting."""
+    return _statements_in(ast.parse(source))
+
+
+def _statements_in(tree: ast.AST) -> int:
     return sum(
         isinstance(node, ast.stmt) and not isinstance(node, ast.Import | ast.ImportFrom) and not _is_docstring(node)
-        for node in ast.walk(ast.parse(source))
+        for node in ast.walk(tree)
     )
 
 
@@ -98,15 +87,34 @@ def read_modules(root: Path) -> list[str]:
     ]
 
 
+def count_node_classes(root: Path) -> list[tuple[str, int]]:
+    """Return the name and the number of statements of each class below `replication.node`."""
+    return [
+        (f"{node.name} in {path.relative_to(root)}", _statements_in(node))
+        for path in sorted((root / "src/replication/node").rglob("*.py"))
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.ClassDef)
+    ]
+
+
 def check_size(root: Path) -> None:
-    """Exit with an error if the product has more statements than `pyproject.toml` allows."""
-    limit = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["surface"]["max-statements"]
+    """Exit with an error if the product or a class of the node has more statements than `pyproject.toml` allows."""
+    limits = tomllib.loads((root / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["surface"]
+    limit, class_limit = limits["max-statements"], limits["max-node-class-statements"]
+    problems = [
+        f"size: the class {name} has {size:,} statements, but max-node-class-statements in pyproject.toml is "
+        f"{class_limit:,}. Give one of its jobs to another class."
+        for name, size in count_node_classes(root)
+        if size > class_limit
+    ]
     count = sum(map(count_statements, read_modules(root)))
     if count > limit:
-        sys.exit(
+        problems.append(
             f"size: the product has {count:,} statements, but max-statements in pyproject.toml is {limit:,}. "
-            "Remove code, or agree with the maintainers on a higher limit."
+            "Remove code, or raise the limit and give the reason in the commit."
         )
+    if problems:
+        sys.exit("\n".join(problems))
     print(f"size: {count:,} of at most {limit:,} statements")
 
 
@@ -134,17 +142,17 @@ def measure(root: Path) -> dict[str, int]:
 
 
 def print_table(root: Path) -> None:
-    """Print the figures beside the baseline, as a Markdown table."""
-    print(f"| {'':30} | {BASELINE_COMMIT} | {'Now':>8} | {'Change':>8} |")
-    print(f"|{'-' * 32}|{'---------:|' * 3}")
+    """Print the figures as a Markdown table."""
+    print(f"| {'':30} | {'Count':>8} |")
+    print(f"|{'-' * 32}|---------:|")
     for name, count in measure(root).items():
-        print(f"| {name:30} | {BASELINE[name]:8,} | {count:8,} | {count - BASELINE[name]:+8,} |")
+        print(f"| {name:30} | {count:8,} |")
 
 
 def main() -> None:
     """Print the table, or check the size."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--check", action="store_true", help="Only compare the statements with their limit.")
+    parser.add_argument("--check", action="store_true", help="Only compare the statements with their limits.")
     parser.add_argument("root", nargs="?", type=Path, default=Path(__file__).parents[2], help="A checkout.")
     arguments = parser.parse_args()
     (check_size if arguments.check else print_table)(arguments.root)
