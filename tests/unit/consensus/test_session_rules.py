@@ -69,8 +69,9 @@ def test_target_locking_rejects_second_proposal_from_same_proposer() -> None:
 
 def test_proposer_can_reuse_target_when_locking_is_off() -> None:
     voting = session()
-    voting.propose("anna", "quarantine", target="agent-7")
-    voting.propose("anna", "quarantine", target="agent-7")
+    first = voting.propose("anna", "quarantine", target="agent-7")
+    second = voting.propose("anna", "quarantine", target="agent-7")
+    assert [proposal.id for proposal in voting.list_proposals("open")] == [first, second]
 
 
 def test_proposal_targeting_all_agents_needs_supermajority() -> None:

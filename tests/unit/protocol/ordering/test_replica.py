@@ -534,8 +534,12 @@ def test_overdue_command_bypasses_mempool_quota(world: SmallWorld, monkeypatch: 
     monkeypatch.setattr("replication.protocol.ordering.mempool.MAX_PENDING_PER_VOTER", 40)
     forger = Forger(world)
     fill_quota(forger, 0, with_votes=False)
-    command = CommandOffer(Raw(encode(forger.batch(OTHER, "good"))), overdue=True)
-    world.core(0).receive("m3", command, world.host(0).local_ms())
+    core, now_ms = world.core(0), world.host(0).local_ms()
+    batch = forger.batch(OTHER, "good")
+    with pytest.raises(PeerError):
+        core.receive("m3", CommandOffer(Raw(encode(batch))), now_ms)
+    core.receive("m3", CommandOffer(Raw(encode(batch)), overdue=True), now_ms)
+    assert batch in [command.body for command in core.replica._builder.mempool.commands()]
 
 
 def test_replica_accepts_genuine_block_body_after_rejecting_a_forged_one(world: SmallWorld) -> None:
