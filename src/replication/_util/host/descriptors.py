@@ -46,7 +46,7 @@ def lock_within(file: int | BinaryIO, seconds: float, retry_seconds: float) -> b
 def file_version(path: str | Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever a file is replaced or modified, or None if the file does not exist."""
     try:
-        metadata = os.stat(path)  # noqa: PTH116  # Runs before every agent step, and Path.stat is twice as slow.
+        metadata = os.stat(path)  # noqa: PTH116  # Runs before every agent step, and Path.stat is slower.
     except OSError:
         return None
     return metadata.st_ino, metadata.st_size, metadata.st_ctime_ns

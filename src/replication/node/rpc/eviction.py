@@ -173,7 +173,7 @@ class ConnectionEvictor:
     def _evict(self, to_close: Collection[str]) -> None:
         """Close the given connections, and close more if the port is near its connection limit.
 
-        This takes about 8 microseconds per connection. A thread would be slower, because it would wait for the GIL each
+        The work for each connection is so short that a thread would be slower, because it would wait for the GIL each
         time.
         """
         incoming, self._other_files = _incoming(self._port)

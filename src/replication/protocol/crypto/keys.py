@@ -2,7 +2,7 @@
 
 All Ed25519 operations go through this module, because implementations disagree on maliciously crafted signatures
 (Chalkias, Garillot and Nikolaenko, "Taming the many EdDSAs"). Two nodes with different verifiers could diverge over one
-signature. This module uses libsodium (PyNaCl), which measured about twice as fast as OpenSSL. It rejects small-order
+signature. This module uses libsodium (PyNaCl), which is faster than OpenSSL. It rejects small-order
 public keys and commitments, non-canonical keys and unreduced scalars, and uses the cofactorless equation. The
 `cryptography` package only reads and writes key files.
 

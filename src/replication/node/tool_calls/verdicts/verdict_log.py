@@ -13,7 +13,7 @@ A verdict is written before it is sent, but is synced only by `sync` or `seal`. 
 power failure can lose the verdicts since then. The root of their segment is then marked as `interrupted`.
 
 New verdicts go to a plain file beside the database, the tail, and move into the database in chunks. One write to that
-file takes a tenth of the time of an SQLite transaction. The index (`verdict_index`) and the counts per minute
+file is much cheaper than an SQLite transaction. The index (`verdict_index`) and the counts per minute
 are written with each chunk. `verdict_search` has the queries.
 """
 
@@ -57,7 +57,7 @@ from replication.protocol.schema.tool_calls.explanations import Excerpt
 from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PROBES, MerkleStep, PermitVerdict
 
 CHUNK_BYTES: Final = 128 * 1024
-"""The size of the tail at which its verdicts move into the database, which takes about a millisecond."""
+"""The size of the tail at which its verdicts move into the database. It is small, because a move blocks the node."""
 
 DROP_BYTES: Final = 256 * 1024
 """One `trim` call may drop this many bytes, plus twice the bytes that were appended since the previous call."""
