@@ -12,7 +12,6 @@ RELEASES=/opt/acp-releases
 EXTRA_REQUIREMENTS=/etc/acp/requirements.txt
 PYTHON=${PYTHON:-python3}
 RECOVERY_SECONDS=180
-PACKAGES_ADVICE="If a voter function or a check needs other packages, such as openai, list them in $EXTRA_REQUIREMENTS."
 
 usage() {
     cat <<END
@@ -207,7 +206,6 @@ remove_old_releases() {
 RESTART=yes
 while [ $# -gt 0 ]; do
     case $1 in
-        --lock | --lock=*) fail "--lock was removed together with the LLM judge. Omit it. $PACKAGES_ADVICE" ;;
         --no-restart) RESTART=no ;;
         -h | --help) usage; exit 0 ;;
         *) usage >&2; fail "Unknown option $1." ;;
@@ -221,9 +219,6 @@ mkdir -p "$RELEASES"
 (umask 077 && touch /run/acp-install.lock) # Other users must not be able to hold the lock.
 exec 9</run/acp-install.lock
 flock --nonblock 9 || fail "Another installation is running on this host. Wait for it to finish."
-! grep -qsx judge "$CURRENT/lock" ||
-    say "This host was installed with --lock judge. The LLM judge was removed, so the new release has only the" \
-        "standard packages. $PACKAGES_ADVICE"
 RELEASE=$RELEASES/$(release_name)
 [ -e "$RELEASE/complete" ] || build_release
 check_policies

@@ -90,11 +90,6 @@ def test_install_script_with_unknown_option_fails_before_any_change() -> None:
     assert (result.returncode, result.stderr.splitlines()[-1]) == (1, "error: Unknown option --unknown.")
 
 
-def test_install_script_with_removed_lock_option_names_the_replacement() -> None:
-    result = tool("sh", str(SYSTEMD / "install.sh"), "--lock", "judge")
-    assert (result.returncode, "/etc/acp/requirements.txt" in result.stderr) == (1, True)
-
-
 FILE = 'kind = "file"\nfile = "policy.toml"'
 VOTER = '[voter]\nentry = "my_voter:vote"\n'
 FAILING_TEST = '[[test]]\nname = "fails"\naction = "quarantine"\ntarget = "a"\nexpect = "approve"\n'
@@ -106,12 +101,12 @@ FAILING_TEST = '[[test]]\nname = "fails"\naction = "quarantine"\ntarget = "a"\ne
         ("config.toml", 'kind = "manual"', "", ""),
         ("config.toml", FILE, VOTER + FAILING_TEST, ""),
         ("settings.toml", 'kind = "file"\nfile = "my_voter.py"', "", ""),
-        ("config.toml", 'kind = "python"\nentry = "my_voter:vote"', "", ConfigError.reason),
-        ("config.toml", FILE, '[judge]\nmodel = "a"\n', PolicyError.reason),
+        ("config.toml", 'kind = "unknown"', "", ConfigError.reason),
+        ("config.toml", FILE, '[unknown]\n', PolicyError.reason),
         ("config.toml", FILE, '[[check]]\nname = "a"\nentry = "broken:check"\n', PolicyError.reason),
         ("settings.toml", 'kind = "file"\nfile = "broken.py"', "", PolicyError.reason),
     ],
-    ids=["manual", "failing test", "voter file", "removed kind", "judge", "broken check", "broken voter"],
+    ids=["manual", "failing test", "voter file", "unknown kind", "unknown key", "broken check", "broken voter"],
 )
 def test_load_policy_fails_only_for_what_would_stop_the_node(
     tmp_path: Path, name: str, settings: str, policy: str, error: str

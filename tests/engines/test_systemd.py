@@ -305,21 +305,21 @@ def test_join_and_upgrade_load_the_policy_in_the_environment_of_the_unit(boot: C
         result = host.run(f"{install} {options}", check=False, timeout=900)
         assert (result.code, error in result.stderr, state()) == (1, True, before), result.stderr
 
-    host.run(f"echo judge >/opt/acp/lock; echo '# next' >>{CLONE}/pyproject.toml; cp -a /etc/acp/alone /root/good")
+    host.run(f"echo '# next' >>{CLONE}/pyproject.toml; cp -a /etc/acp/alone /root/good")
     for edit, error in [
         ("echo 'import missing_package' >>policy/my_voter.py", "missing_package"),
-        ("echo '[judge]' >>policy/policy.toml", "LLM judge was removed, so remove"),
-        ("""sed -i 's/^kind = .*/kind = "python"/' settings.toml""", "cluster/voter.md"),
+        ("echo '[unknown]' >>policy/policy.toml", "unknown key 'unknown'"),
+        ("""sed -i 's/^kind = .*/kind = "unknown"/' settings.toml""", "policy.kind"),
     ]:
         host.run(edit, cwd="/etc/acp/alone")
         refuses(error)
-    refuses("cluster/voter.md", "")
+    refuses("policy.kind", "")
     host.run(f"systemctl stop {unit}")
-    refuses("cluster/voter.md")  # The next boot would start the node.
+    refuses("policy.kind")  # The next boot would start the node.
 
     old, _ = state()
     host.run("cp -a /root/good/. /etc/acp/alone")
-    assert "--lock judge" in host.run(install).stderr
+    host.run(install)
     host.run(f"systemctl start {unit}")
     assert state()[0] != old
     assert host.output("find /run -name 'acp-load-policy*'; systemctl list-units --no-legend --all 'acp-load-*'") == ""

@@ -22,12 +22,6 @@ class PolicyKind(StrEnum):
 COPY_DIRECTORY: Final = "policy"
 """The name of the policy's copy in a node directory."""
 
-REMOVED_KINDS: Final = (
-    "Python policies and policy servers were replaced by functions that a policy file names: a voter function under "
-    "[voter] for proposals, and a [[check]] for tool calls. See cluster/voter.md and agents/policy.md."
-)
-"""The advice for an operator who selects a kind of policy that release 0.4 had."""
-
 _APPROVER_KEYS: Final = ("group", "min_approvals", "min_rejections")
 
 

@@ -103,7 +103,7 @@ def test_restore_with_a_retired_setting_succeeds_and_names_the_setting(
     texts[file] += '[status_list]\nlisten = "127.0.0.1:2"\n'
     old = setup.edited(sealed=base64.b64encode(private_files.seal(json.dumps(texts).encode(), PASSPHRASE, head)))
     restored = restore(old, tmp_path / "new", lambda: PASSPHRASE)
-    assert (restored.includes_keys, ["[status_list]" in problem for problem in restored.problems]) == (True, [True])
+    assert (restored.includes_keys, ["`status_list`" in problem for problem in restored.problems]) == (True, [True])
     (tmp_path / "new" / file).write_text(original)
     assert check_node_dir(tmp_path / "new").node_dir.ledger.exists()
 

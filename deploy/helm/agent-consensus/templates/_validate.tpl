@@ -158,13 +158,6 @@
 {{- define "acp.validatePolicy" }}
 {{- $node := .Values.node }}
 {{- $policy := $node.settings.policy | default dict }}
-{{- $replacement := "Put a function in node.files, and name it in a policy file: under [voter] for proposals, or in a [[check]] for tool calls. See deploy/docs/reference/changelog.md." }}
-{{- if not (has ($policy.kind | default "file") (list "file" "manual")) }}
-  {{- fail (printf "node.settings.policy.kind is %q, but must be file or manual. Python policies and policy servers were removed. %s" $policy.kind $replacement) }}
-{{- end }}
-{{- range $key, $_ := pick $policy "entry" "http" }}
-  {{- fail (printf "node.settings.policy.%s was removed, so remove the value. %s" $key $replacement) }}
-{{- end }}
 {{- if hasKey $policy "file" }}
   {{- fail "node.settings.policy.file is set, but the voters load every *.toml in node.files. Remove the value." }}
 {{- end }}
@@ -178,9 +171,6 @@
 {{- range $name, $text := $node.files }}
   {{- if and (hasSuffix ".toml" $name) (eq ($policy.kind | default "file") "file") }}
     {{- $_ := set $policyFiles $name $text }}
-    {{- if regexMatch `(?m)^\s*\[judge\]` $text }}
-      {{- fail (printf "%s in node.files has a [judge] table, but the LLM judge was removed. %s" $name $replacement) }}
-    {{- end }}
   {{- end }}
 {{- end }}
 {{- $texts := values $policyFiles | join "\n" }}

@@ -45,7 +45,7 @@ from replication.api.credentials import credential_paths
 from replication.errors import OperatorError
 from replication.node.setup.config import MonitoringSettings, TimingSettings, read_config, write_config
 from replication.node.setup.directory import NodeDirectory
-from replication.policy.settings import REMOVED_KINDS, PolicyKind, PolicySettings
+from replication.policy.settings import PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import record_source
 from replication.protocol.crypto.roles import Identity, Role
@@ -56,7 +56,6 @@ from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
 
 _APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
-_FUNCTION = re.compile(r"(python:)?[\w.]+:[\w.]+")
 
 CLIENT_ROLES: Final = (Role.VIEWER, Role.OPERATOR, Role.ADMIN, Role.EXECUTOR, Role.ENFORCER)
 
@@ -82,8 +81,6 @@ def _parse_policy_option(text: str) -> PolicySettings:
         return MANUAL_POLICY
     if os.path.exists(text):  # noqa: PTH110  # `Path.exists` can raise.
         return PolicySettings(PolicyKind.FILE, text)
-    if _FUNCTION.fullmatch(text):
-        raise ClusterPlanError(f"The policy {text!r:.200} is not a file, such as my_voter.py. {REMOVED_KINDS}")
     raise ClusterPlanError(
         f"The policy {text!r:.200} does not exist. Specify a policy file, a directory of policy files, a Python file "
         "with a voter function, or manual."

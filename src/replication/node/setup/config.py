@@ -31,7 +31,7 @@ from replication._util.limits import LOCAL_OPERATOR, MAX_EVALUATING_CALLS, ROOT_
 from replication._util.names import ID_MAX_LENGTH, is_voter_id
 from replication._util.toml import TomlError, edit_toml, read_toml, reject_setting, require_one_of
 from replication.node.storage.archives import DEFAULT_DIRECTORY
-from replication.policy.settings import REMOVED_KINDS, PolicySettings
+from replication.policy.settings import PolicySettings
 
 MAX_CONFIG_BYTES: Final = 256 * 1024
 """The maximum size of config.toml. A configuration with 100 peers takes less than 10 KiB."""
@@ -392,14 +392,6 @@ def _parse_document(text: bytes, origin: str) -> Mapping[str, Any]:
 
 
 def _convert(document: Mapping[str, Any], origin: str) -> NodeConfig:
-    if "status_list" in document:
-        raise ConfigError(
-            f"{origin}: a node no longer serves the status list over HTTP. Remove the table [status_list]. If sidecars "
-            "follow that address, let them follow the nodes, or run a mirror with acp service publish."
-        )
-    match document:
-        case {"policy": {"kind": "python" | "http"} | {"entry": _} | {"http": _}}:
-            raise ConfigError(f'{origin}: {REMOVED_KINDS} Then set only kind = "file" and file under [policy].')
     try:
         return from_builtins(document, NodeConfig)
     except (ValueError, RecursionError) as error:

@@ -39,15 +39,9 @@ _TYPES: Final[dict[type, tuple[tuple[type, ...], str]]] = {
 }
 """The parsed types that each declared type accepts, and their name in an error."""
 
-ADVICE: Final = {
+_ADVICE: Final = {
     "allow": "no rule allows, because a call is allowed if nothing objects; write deny or review instead",
     "rule": "write rules about tool calls under [tools.NAME], and rules about proposals under [[proposal]]",
-    "hosts": "the sandbox was removed, so the voters no longer decide on connections. Remove the key, and limit the "
-    "agent's network with a container or a firewall",
-    "shell": "the shell check was removed, so remove its name. An argument with a name such as command now goes to "
-    'review. For any other name, write review = true. To accept commands unchecked, write skip = ["commands"]',
-    "judge": "the LLM judge was removed, so remove its name. Ask the model in a custom check instead: a [[check]] with "
-    "an async function, as agents/policy.md shows",
 }
 """The fixes for unknown names that are not misspellings."""
 
@@ -109,7 +103,7 @@ class Document:
         fields = {field.name: field for field in kind.fields}
         for key, item in table.items():
             if key not in fields:
-                advice = ADVICE.get(key) or did_you_mean(key, fields)
+                advice = _ADVICE.get(key) or did_you_mean(key, fields)
                 if any(field.name == key for field in root.fields):
                     advice = "it is a top-level key, so move it above the first table"
                 elif len(keys) == 2 and isinstance(item, dict) and not fields.keys().isdisjoint(item):

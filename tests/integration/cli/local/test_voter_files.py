@@ -156,12 +156,11 @@ def test_init_for_other_hosts_accepts_a_voter_whose_package_is_missing_here() ->
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.parametrize("policy", ["python:a:b", "a.b:c"])
-def test_command_with_function_in_place_of_a_file_points_to_the_voter_table(
-    command: str, policy: str, capsys: pytest.CaptureFixture[str]
+def test_command_with_function_in_place_of_a_file_names_the_value(
+    command: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main([*COMMANDS[command], policy]) == (ExitCode.OPERATOR if command == "policy test" else ExitCode.USAGE)
-    assert "[voter]" in capsys.readouterr().err
+    assert main([*COMMANDS[command], "a.b:c"]) == (ExitCode.OPERATOR if command == "policy test" else ExitCode.USAGE)
+    assert "a.b:c" in capsys.readouterr().err
 
 
 def test_node_imports_the_voter_function_only_in_the_worker_for_proposals(tmp_path: Path) -> None:

@@ -27,8 +27,7 @@ WRONG_SHAPES = [
     ('[tools.a]\nreads = "yes"', 2, "boolean"),
     ("[tools.a]\nreads = true\n[tools.b]\nread = true", 4, '"reads"'),
     ("[tools.a]\nallow = true", 2, "deny or review"),
-    ('\nhosts = ["example.org:443"]', 2, "container"),
-    ('[tools.a]\nshell = "line"', 2, "review = true"),
+    ('\nhosts = ["example.org:443"]', 2, "unknown key 'hosts'"),
     ('[tools.a]\nmode = "shadow"', 2, "top-level"),
     ("\n[tools.mail.send]\nreads = true", 2, '[tools."mail.send"]'),
     ('[tools.a]\nknown = { to = "x" }', 2, "array"),
@@ -41,7 +40,6 @@ WRONG_SHAPES = [
     (PROPOSAL + '[[proposal]]\nvote = "none"', 4, "when"),
     ("\n[voter]\ntimeout_seconds = 5", 2, "entry"),
     (VOTER + "timeout = 5", 3, '"timeout_seconds"'),
-    ('\n[judge]\nmodel = "openai:a"', 2, "[[check]]"),
 ]
 """Files that the JSON Schema rejects too, each with the line of the error and a part of the fix."""
 
@@ -64,7 +62,7 @@ WRONG_VALUES = [
     ("[tools.a]\nknown = { n = [{ min = 2, max = 1 }] }", 2, "at least min"),
     ('[tools.a]\npin = "abc"', 2, "sha256:"),
     ('[tools.a]\nskip = ["origins"]', 2, '"origin"'),
-    ('[tools.a]\nskip = ["shell"]', 2, 'skip = ["commands"]'),
+    ('[tools.a]\nskip = ["shell"]', 2, "unknown check 'shell'"),
     ('[tools.a]\nskip = ["rule"]', 2, "unknown check"),
     ('[tools.a]\n\ndeny = "amount > 1"', 3, "args.amount"),
     ('[tools.a]\ndeny = ["true", "1 +"]', 2, "1 +"),
@@ -75,7 +73,6 @@ WRONG_VALUES = [
     (f'[tools.a]\ndeny = "{"(" * 1000}true{")" * 1000}"', 2, "condition"),
     ("[quarantine]\nwindow_seconds = 60", 1, "threshold"),
     ("[quarantine]\nthreshold = 101", 2, "100"),
-    ('[tools.a]\nskip = ["judge"]', 2, "[[check]]"),
     *((VOTER + f"timeout_seconds = {seconds}", 3, "1 to 600") for seconds in (0, 601)),
     *((VOTER.replace("a:b", entry), 2, "module:function") for entry in ("a", "a..b:c", "a/b.py:c", "a:b-c")),
     (PROPOSAL + VOTER, 4, "[[proposal]]"),
