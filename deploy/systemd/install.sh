@@ -43,11 +43,6 @@ check_host() {
     esac
     [ -L "$CURRENT" ] || [ ! -e "$CURRENT" ] ||
         fail "$CURRENT was not created by this script. Stop the services, move $CURRENT away, and run the script again."
-    for file in /var/lib/acp/*/genesis.json /var/lib/acp-*/*/genesis.json /etc/acp/genesis.json; do
-        ! grep -qsE --devices=skip '^    "protocol_version": 1,?$' "$file" ||
-            fail "$file belongs to a cluster of release 0.3.0 or earlier, which this release cannot run." \
-                "Nothing was changed. See deploy/docs/operate/upgrade.md."
-    done
     # systemd-sysusers never changes an existing user, whose home directory could be writable by its service.
     sed -n 's/^u \([^ ]*\) .*/\1/p' "$SOURCE/deploy/systemd/sysusers.conf" | while read -r user; do
         account=$(getent passwd "$user") || continue

@@ -102,7 +102,7 @@ FAILING_TEST = '[[test]]\nname = "fails"\naction = "quarantine"\ntarget = "a"\ne
         ("config.toml", FILE, VOTER + FAILING_TEST, ""),
         ("settings.toml", 'kind = "file"\nfile = "my_voter.py"', "", ""),
         ("config.toml", 'kind = "unknown"', "", ConfigError.reason),
-        ("config.toml", FILE, '[unknown]\n', PolicyError.reason),
+        ("config.toml", FILE, "[unknown]\n", PolicyError.reason),
         ("config.toml", FILE, '[[check]]\nname = "a"\nentry = "broken:check"\n', PolicyError.reason),
         ("settings.toml", 'kind = "file"\nfile = "broken.py"', "", PolicyError.reason),
     ],

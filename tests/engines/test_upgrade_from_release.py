@@ -6,6 +6,7 @@ The last release's own installer and guide create the deployment. The tests shar
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +20,6 @@ from tests.docs.pages import DOCS, code_blocks, code_spans
 from tests.engines.lab import Guide, Host, Lab, PermitProbe, Steps, wait_until
 from tests.engines.lab.browser import HostBrowser
 from tests.engines.lab.commands import run
-from tests.engines.lab.images import VERSION
 from tests.engines.systemd_hosts import (
     CLONE,
     PROPOSAL,
@@ -34,23 +34,22 @@ from tests.engines.systemd_hosts import (
     voter_of,
     wait_until_healthy,
 )
-from tests.support.last_release import RELEASE_VERSION, extract_last_release
+from tests.support.last_release import LAST_RELEASE, extract_release
 from tests.support.ui.phone import Phone
+
+from replication._util.limits import PROTOCOL_VERSION
 
 CONSOLE: Final = "https://upgrade-services:8443"
 GUIDE_CONSOLE: Final = "https://console.example.com:8443"
 LIMIT: Final = 50_000
 """The daily limit on refunds in the old guide's policy."""
 
-
-def as_node(host: Host, arguments: str, *, check: bool = True) -> str:
-    """Run a command as the last release requires, which is as the node's user and in its home directory."""
-    command = f"runuser -u acp -- acp {arguments} --node-dir {voter_of(host)}"
-    return host.run(command, cwd="/var/lib/acp", check=check).stdout
+FIRST_PROTOCOL: Final = f"protocol_version = {PROTOCOL_VERSION - 1}"
+"""The voting rule with which the cluster starts, so that it has a version to activate."""
 
 
 def problems(node: Host) -> set[str]:
-    findings = json.loads(as_node(node, "doctor --json", check=False))
+    findings = json.loads(node.run("acp doctor --json", check=False).stdout)
     return {finding["message"] for finding in findings}
 
 
@@ -63,7 +62,8 @@ class Deployment:
     agents: Host
     shared: str
     phone: Phone
-    old_python: str = ""
+    old_release: str = ""
+    """The directory of the last release on every host."""
     token: str = ""
     refunded: int = 0
     """The total that the limit must have counted."""
@@ -77,7 +77,7 @@ class Deployment:
 
     def approve(self, proposal: str) -> None:
         for node in self.nodes[:3]:
-            wait_until(lambda node=node: as_node(node, f"vote {proposal} approve --json"), f"{node.name} has voted")  # type: ignore[misc]
+            wait_until(lambda node=node: acp(node, f"vote {proposal} approve"), f"{node.name} has voted")
 
     def refund(self, amount: int, conversation: str, wait_seconds: int = 0) -> Any:
         """Return the sidecar's answer to a refund."""
@@ -98,7 +98,12 @@ class Deployment:
         """Return a client of the last release, whichever release its host has."""
         variables = {"ACP_SIDECAR_TOKEN": self.token}
         return PermitProbe(
-            self.agents, self.old_python, "127.0.0.1:8090", tool=tool, arguments=arguments, env=variables
+            self.agents,
+            f"{self.old_release}/bin/python",
+            "127.0.0.1:8090",
+            tool=tool,
+            arguments=arguments,
+            env=variables,
         )
 
     @contextmanager
@@ -115,63 +120,71 @@ class Deployment:
         return guide.run("Upgrade the nodes", blocks=[0], check=check, timeout=900)
 
 
-def running_versions(host: Host) -> dict[str, str]:
-    """Return the release from which the process of each running unit was started."""
+def installed_release(host: Host) -> str:
+    """Return the directory of a host's release. Its name has a digest, which tells two builds of one version apart."""
+    return host.output("readlink /opt/acp")
+
+
+def running_releases(host: Host) -> dict[str, str]:
+    """Return the directory of the release from which the process of each running unit was started."""
     units = host.output("systemctl list-units --plain --no-legend --state running 'acp-*' | cut -d ' ' -f 1").split()
     commands = {unit: host.read(f"/proc/{unit_property(host, unit, 'MainPID')}/cmdline") for unit in units}
     return {
-        unit.removesuffix(".service"): command.partition("/opt/acp-releases/")[2].partition("-")[0]
+        unit.removesuffix(".service"): re.findall(r"/opt/acp-releases/[^/]+", command)[0]
         for unit, command in commands.items()
     }
 
 
 def deploy(deployment: Deployment, source: Path) -> None:
-    """Start with four voters, as the last release's deploy.md describes, and enroll Anna's phone."""
+    """Follow the last release's guides, with the policy of its one-voter.md, and enroll Anna's phone."""
     nodes, services, agents = deployment.nodes, deployment.services, deployment.agents
     first, others = nodes[0], [*nodes[1:], services, agents]
-    page = source / "deploy/docs/operate/deploy.md"
-    titles = {"On the issuer's host": [services], "On the agent host": [agents], "On the first host": [first]}
-    guide = Guide(page, titles | {"On the new voter's host": nodes}, cwd=deployment.old_clone)
-    guide.run("Install the software", hosts={"On every host": [first]}, timeout=900)
+    pages = source / "deploy/docs/operate"
+    titles = {"On the issuer's host": [services], "On the agent host": [agents], "On each voter's host": nodes}
+    guide = Guide(pages / "deploy.md", titles)
+    old_clone = {CLONE: deployment.old_clone}
+    guide.run("Install the software", hosts={"On every host": [first]}, replace=old_clone, timeout=900)
     reuse_build(first, others, deployment.shared)
-    guide.run("Install the software", hosts={"On every host": others})
-    deployment.old_python = f"{agents.output('readlink /opt/acp')}/bin/python"
+    guide.run("Install the software", hosts={"On every host": others}, replace=old_clone)
+    deployment.old_release = installed_release(first)
 
-    files = {code.partition("\n")[0]: code for _, code in code_blocks(page)}
-    for name in ("rules.toml", "policy.toml"):
-        first.write(f"{deployment.old_clone}/{name}", files[f"# {name}"])
+    files = {code.partition("\n")[0]: code for _, code in code_blocks(pages / "one-voter.md")}
+    services.write("/root/rules.toml", f"{FIRST_PROTOCOL}\n{files['# rules.toml']}")
+    for node in nodes:
+        node.write("/root/policy.toml", files["# policy.toml"])
     voters = " ".join(f"--voter {voter_of(node)}" for node in nodes)
     create = f"acp admin issuer create --name production --address {services.name}:7443 --rules rules.toml {voters}"
     tokens = guide.run_code("On the issuer's host", create).find_all(TOKEN)
-    addresses = {node.name: f"{node.name}:7001" for node in nodes}
-    paste = pasting(dict(zip(addresses, tokens, strict=True)))
-    guide.run("8. Add three voters", blocks=[1], env={"ADDRESS": addresses}, replace=paste)
+    names = {node.name: node.name for node in nodes}
+    changes = {"$NAME.example.com": names, "--policy manual": "--policy policy.toml --approvers team:1:1"}
+    guide.run("Found the cluster", blocks=[1], replace=changes | pasting(dict(zip(names, tokens, strict=True))))
 
+    guide = Guide(pages / "services.md", titles)
     get_web_certificate(services, deployment.shared)
-    [move] = [block.code for block in guide.blocks if block.title == "On the console's host"]
-    console = move[move.index("acp join --name console") : move.index("install -g")]
-    guide.run_code("On the issuer's host", console.replace(GUIDE_CONSOLE, CONSOLE))
-    token = guide.run("10. Join an agent host", blocks=[0]).find(TOKEN)
-    guide.run("10. Join an agent host", blocks=[1], replace=pasting(token) | {GUIDE_CONSOLE: CONSOLE})
-    guide.run("4. Connect the agent", blocks=[0])
-    deployment.token = guide.run_code("On the agent host", "echo $ACP_SIDECAR_TOKEN").output.strip()
+    guide.run("Add the console", replace={GUIDE_CONSOLE: CONSOLE})
+    token = guide.run("Join an agent host", blocks=[0]).find(TOKEN)
+    cluster = {"CLUSTER_ID": acp(first, "status")["cluster_id"]}
+    guide.run("Join an agent host", blocks=[1], env=cluster, replace=pasting(token) | {GUIDE_CONSOLE: CONSOLE})
+    deployment.token = agents.output("acp sidecar token agent-7")
 
     with ThreadPoolExecutor() as pool:
         invited = pool.submit(guide.run_code, "On the issuer's host", "acp admin approvers invite anna >/root/link")
         deployment.phone.scan(wait_until(lambda: services.output("grep ^https /root/link"), "the link appears"))
         request = invited.result().find(r"approvers enroll (\S+)")
-    first.write("/var/lib/acp/anna.device.json", services.read(request))
-    deployment.approve(json.loads(as_node(first, "admin approvers enroll anna.device.json --json"))["id"])
+    first.write("/root/anna.device.json", services.read(request))
+    deployment.approve(acp(first, "admin approvers enroll anna.device.json")["id"])
 
-    first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n")
-    guide.run("6. Back up")
+    first.write("/etc/acp/node-1.passphrase", "example backup passphrase\n", 0o600)
+    first.run("chown acp /etc/acp/node-1.passphrase")
+    guide = Guide(pages / "backup.md", {"On the host, with systemd": [first]}, env={"NAME": "node-1"})
+    guide.run("Schedule daily backups")
 
 
 @pytest.fixture(scope="module")
 def deployment(lab: Lab, boot: Callable[..., Host], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     """A deployment of the last release that has been in use. Its hosts also have a clone of the working tree."""
     source = tmp_path_factory.mktemp("release")
-    extract_last_release(source)
+    extract_release(LAST_RELEASE, source)
     for name in ("build", "runtime"):
         lab.cache.add_wheels(run(sys.executable, source / "deploy/packages.py", "list", name).stdout)
     names = ("node-1", "node-2", "node-3", "node-4", "services", "agents")
@@ -185,31 +198,27 @@ def deployment(lab: Lab, boot: Callable[..., Host], tmp_path_factory: pytest.Tem
         deploy(result, source)
 
         result.review("before the upgrade")
-        quarantine = json.loads(as_node(first, "propose quarantine agent-9 --json"))["id"]
+        quarantine = acp(first, "propose quarantine agent-9")["id"]
         result.approve(quarantine)
-        wait_until(
-            lambda: as_node(first, f"proposal certificate {quarantine} -o decision.json --json"), "it is decided"
-        )
-        as_node(first, "audit export -o before.jsonl")
+        wait_until(lambda: first.succeeds(f"acp proposal certificate {quarantine} -o decision.json"), "it is decided")
+        first.run("acp audit export -o before.jsonl")
         result.problems_before = frozenset(problems(first))
         result.waiting_review = result.refund(450, "during the upgrade")["proposal_id"]
         yield result
 
 
-def test_installer_with_a_removed_setting_leaves_the_last_release_running(deployment: Deployment) -> None:
+def test_installer_with_an_unknown_key_leaves_the_last_release_running(deployment: Deployment) -> None:
     first = deployment.nodes[0]
     policy = "/etc/acp/node-1/policy/policy.toml"
     original = first.read(policy)
-    first.write(policy, f'hosts = ["example.org:443"]\n{original}')
-    as_node(first, "policy reload")
+    first.write(policy, f"unknown = true\n{original}")
     process = unit_property(first, "acp-node@node-1", "MainPID")
     [(_, refused)] = deployment.install(first, check=False).results
     first.write(policy, original)
-    as_node(first, "policy reload")
 
-    assert (refused.code, "hosts" in refused.stderr, "policy.toml" in refused.stderr) == (1, True, True), refused.stderr
+    assert (refused.code, "policy.toml:1: unknown key 'unknown'" in refused.stderr) == (1, True), refused.stderr
     assert unit_property(first, "acp-node@node-1", "MainPID") == process
-    assert RELEASE_VERSION in first.output("acp --version")
+    assert installed_release(first) == deployment.old_release
 
 
 def test_upgrade_and_rollback_of_nodes_fail_no_permit(deployment: Deployment) -> None:
@@ -222,22 +231,25 @@ def test_upgrade_and_rollback_of_nodes_fail_no_permit(deployment: Deployment) ->
         deployment.install(others[0])
         deployment.review("with two nodes of each release")
         deployment.install(first, deployment.old_clone)
-        assert running_versions(first) == {"acp-node@node-1": RELEASE_VERSION}
+        assert running_releases(first) == {"acp-node@node-1": deployment.old_release}
         for node in (*others[1:], first):
             deployment.install(node)
+    new = installed_release(first)
+    assert new != deployment.old_release
     for node in deployment.nodes:
-        assert running_versions(node) == {f"acp-node@{voter_of(node)}": VERSION}
+        assert running_releases(node) == {f"acp-node@{voter_of(node)}": new}
 
 
 def test_upgrade_and_rollback_of_other_hosts_keep_the_old_client_working(deployment: Deployment) -> None:
-    for source, version in ((CLONE, VERSION), (deployment.old_clone, RELEASE_VERSION), (CLONE, VERSION)):
+    new = installed_release(deployment.nodes[0])
+    for source, release in ((CLONE, new), (deployment.old_clone, deployment.old_release), (CLONE, new)):
         with deployment.load():
             deployment.install(deployment.services, source)
         with deployment.probe("get_balance") as reads:  # The guide says that the sidecar's restart interrupts calls.
             deployment.install(deployment.agents, source)
             reads.wait_for_grants(3)
-        assert running_versions(deployment.services) == {"acp-console": version, "acp-issuer": version}
-        assert running_versions(deployment.agents) == {"acp-sidecar": version}
+        assert running_releases(deployment.services) == {"acp-console": release, "acp-issuer": release}
+        assert running_releases(deployment.agents) == {"acp-sidecar": release}
         assert deployment.services.output("acp admin issuer token viewer auditor")
 
 
@@ -246,19 +258,19 @@ def test_doctor_after_the_upgrade_reports_no_new_problem(deployment: Deployment)
     assert problems(deployment.nodes[0]) <= deployment.problems_before
 
 
-def test_activation_of_protocol_3_fails_no_permit(deployment: Deployment) -> None:
+def test_activation_of_the_newest_protocol_fails_no_permit(deployment: Deployment) -> None:
     first = deployment.nodes[0]
     guide = Guide("operate/membership.md", {"On the node's host": [first], "On each voter's host": deployment.nodes})
-    heading = "Change the voting rules"
+    heading, newest = "Change the voting rules", f"protocol_version = {PROTOCOL_VERSION}"
     with deployment.load():
         guide.run(heading, blocks=[0])
-        first.run("sed -i 's/^protocol_version = 2/protocol_version = 3/' rules.toml")
+        first.run(f"sed -i 's/^{FIRST_PROTOCOL}/{newest}/' rules.toml")
         proposal = guide.run(heading, blocks=[1], stdin="y\n").find(PROPOSAL)
         for node in deployment.nodes[:3]:
             guide.run(
                 heading, blocks=[2], hosts={"On each voter's host": [node]}, env={"PROPOSAL": proposal}, stdin="y\n"
             )
-        wait_until(lambda: "protocol_version = 3" in first.output("acp admin rules show"), "the version is active")
+        wait_until(lambda: newest in first.output("acp admin rules show"), "the version is active")
 
 
 def test_approver_limit_and_quarantine_after_the_upgrade_still_work(deployment: Deployment) -> None:
@@ -273,7 +285,7 @@ def test_approver_limit_and_quarantine_after_the_upgrade_still_work(deployment: 
 
 def test_records_of_the_last_release_after_the_upgrade_still_verify(deployment: Deployment) -> None:
     first = deployment.nodes[0]
-    first.run("acp audit export -o after.jsonl; cp /var/lib/acp/{before.jsonl,decision.json} .")
+    first.run("acp audit export -o after.jsonl")
     # The first line of an export describes the export itself.
     before, after = (first.read(f"/root/{name}.jsonl").splitlines()[1:] for name in ("before", "after"))
     assert len(after) > len(before) > 1

@@ -1,4 +1,4 @@
-"""Every release is compatible with what `tests.support.release` saved, and refuses what is older."""
+"""Every release is compatible with what `tests.support.release` saved, and refuses an unsupported version."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from replication._util.codec import decode
 from replication.admin.hosts.backup_restore import replayed, restore
 from replication.cli.common.main import ExitCode
 from replication.enforcer.sidecar.native import openapi_document
-from replication.errors import VerificationError
 from replication.node.core.state_machine import Core
 from replication.node.setup.config import read_config
 from replication.node.setup.directory import NodeDirectory, check_node_dir
@@ -41,9 +40,6 @@ from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT
 from replication.protocol.verify.epochs import EpochProof
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.verify import verify_certificate, verify_export
-
-OBSOLETE = RELEASES.parent / "obsolete" / "0.3.0"
-"""Files of the last release with protocol version 1. The export has only its first lines."""
 
 
 def unpack(source: Path, target: Path) -> None:
@@ -195,9 +191,11 @@ def test_api_comparison_accepts_only_prose_and_optional_fields(old: str, new: st
         "verify ./old/export.jsonl --genesis ./old/genesis.json",
     ],
 )
-def test_files_of_version_0_3_0_are_refused_and_left_unchanged(command: str, tmp_path: Path) -> None:
-    old = shutil.copytree(OBSOLETE, tmp_path / "old")
-    node_dir = NodeDirectory(shutil.copytree(OBSOLETE, old / VOTER))
+def test_files_of_an_unsupported_version_are_refused_and_left_unchanged(command: str, tmp_path: Path) -> None:
+    old = shutil.copytree(RELEASES / "0.4.0", tmp_path / "old")
+    genesis = old / "genesis.json"
+    genesis.write_bytes(genesis.read_bytes().replace(b'"protocol_version": 2', b'"protocol_version": 1'))
+    node_dir = NodeDirectory(shutil.copytree(old, old / VOTER))
     for file in (*node_dir.required, node_dir.ledger):  # The sample has no keys, TLS certificates or database.
         file.parent.mkdir(exist_ok=True)
         file.touch()
@@ -208,13 +206,5 @@ def test_files_of_version_0_3_0_are_refused_and_left_unchanged(command: str, tmp
     result = run_acp(*(word.replace("./", f"{tmp_path}/") for word in command.split()))
 
     assert result.code == ExitCode.OPERATOR
-    assert "release 0.3.0 or earlier" in " ".join(result.err.split())
+    assert "unsupported protocol version 1" in " ".join(result.err.split())
     assert {file: file.stat().st_mtime_ns for file in tmp_path.rglob("*")} == before
-
-
-def test_records_of_version_0_3_0_with_a_current_genesis_file_are_from_another_cluster() -> None:
-    genesis = load_genesis(max(RELEASES.iterdir()) / "genesis.json")
-    with pytest.raises(VerificationError, match="another cluster"):
-        verify_certificate((OBSOLETE / "certificate.json").read_bytes(), genesis)
-    with pytest.raises(VerificationError, match="another cluster"):
-        verify_export((OBSOLETE / "export.jsonl").read_bytes().splitlines(keepends=True), genesis)

@@ -355,17 +355,15 @@ def test_slow_peer_fills_only_its_own_bounded_send_queue() -> None:
     asyncio.run(work())
 
 
-@pytest.mark.parametrize("wrong", ["cluster", "version", "obsolete version", "dropped version", "voter"])
+@pytest.mark.parametrize("wrong", ["cluster", "newer version", "older version", "voter"])
 def test_peer_stream_with_mismatched_handshake_is_rejected(
     wrong: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def work() -> None:
         async with running(Net()) as (a, b, _):
-            if wrong == "dropped version":  # A release can drop even the version just before its own.
-                monkeypatch.setattr(peer_service, "OLDEST_PROTOCOL_VERSION", PROTOCOL_VERSION)
-                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION - 1)
-            elif wrong.endswith("version"):
-                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION + 2 if wrong == "version" else 1)
+            if wrong.endswith("version"):
+                distance = 2 if wrong == "newer version" else -2
+                monkeypatch.setattr(voter_keys, "PROTOCOL_VERSION", PROTOCOL_VERSION + distance)
             else:
                 a.links.keys = replace(a.keys, cluster="00" * 32) if wrong == "cluster" else replace(a.keys, voter="c")
             a.connect(b)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from replication.admin.doctor.policies import diagnose_automation, diagnose_policies
 from replication.api.messages.cluster import PolicyInfo
 
-FILE = PolicyInfo("file", ("origin",), "digest")
+FILE = PolicyInfo("file", ("origin",), shared_digest="digest")
 EXTENDED = replace(FILE, checks=("origin", "mine"))
 
 
@@ -20,13 +20,13 @@ def warnings(*policies: PolicyInfo) -> list[str]:
 def test_diagnose_policies_with_check_on_a_quorum_reports_nothing() -> None:
     assert warnings(EXTENDED, EXTENDED, EXTENDED, FILE) == []
     assert warnings(FILE, FILE, FILE, PolicyInfo("manual")) == []
-    assert warnings(*[PolicyInfo("python")] * 4) == []
+    assert warnings(*[PolicyInfo("manual")] * 4) == []
 
 
 def test_diagnose_policies_with_check_below_a_quorum_names_the_check() -> None:
     [message] = warnings(EXTENDED, EXTENDED, FILE, FILE)
     assert message.endswith(": mine")
-    assert warnings(FILE, FILE, PolicyInfo("python"), PolicyInfo("manual"))
+    assert warnings(FILE, FILE, PolicyInfo("manual"), PolicyInfo("manual"))
 
 
 def test_diagnose_policies_with_offline_voters_warns_only_if_certain() -> None:
@@ -35,7 +35,7 @@ def test_diagnose_policies_with_offline_voters_warns_only_if_certain() -> None:
 
 
 def test_diagnose_policies_with_different_digest_names_the_voter() -> None:
-    [message] = warnings(FILE, FILE, FILE, replace(FILE, digest="other"))
+    [message] = warnings(FILE, FILE, FILE, replace(FILE, shared_digest="other"))
     assert "other: node-4" in message
 
 

@@ -52,7 +52,7 @@ def test_fixture_replaces_the_applications_client_without_being_requested() -> N
 
 
 def test_tool_with_the_reserved_name_is_refused_before_the_voters_see_it(permits: InProcessClient) -> None:
-    """A voter of release 0.4 would judge it as a network connection, without the policy's rules."""
+    """The voters refuse the name too, but their errors would look like an outage, which the agent retries."""
     with pytest.raises(InvalidToolCallError, match="Rename the tool"):
         permits.permit("support", "acp.connect", {"destination": "example.org:443"})
 

@@ -82,12 +82,8 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
     if len(policies) >= quorum and len(policies) - len(alone) < quorum:
         message = f"too few other voters have the limits of {', '.join(sorted(alone))}, so calls under them can fail"
         yield DoctorFinding(Severity.CRITICAL, "cluster", message, _ADVICE, Availability.IMPAIRED, kind="few-limits")
-    # Voter functions are meant to differ. A node of release 0.4 has no function, and reports only `digest`.
-    digests = {
-        node: policy.shared_digest or policy.digest
-        for node, policy in policies.items()
-        if policy.kind == PolicyKind.FILE
-    }
+    # Voter functions are meant to differ, so the digest without them is compared.
+    digests = {node: policy.shared_digest for node, policy in policies.items() if policy.kind == PolicyKind.FILE}
     if len(groups := _group(digests)) > 1:
         listed = "; ".join(f"{digest}: {', '.join(nodes)}" for digest, nodes in groups.items())
         yield DoctorFinding(

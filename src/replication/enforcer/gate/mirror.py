@@ -33,8 +33,7 @@ def respond(directory: Path, method: str, path: str, cached_etag: str) -> Respon
     headers = {"content-type": "application/json", "content-length": str(len(body))}
     if name != HEAD_FILE:
         return HTTPStatus.OK, headers | {"cache-control": "max-age=3600, immutable"}, body
-    # A sidecar of release 0.4 would take the full digest for a promise of long polling.
-    validators = {"etag": f'"{sha256(body).hexdigest()[:32]}"', "cache-control": "no-cache"}
+    validators = {"etag": f'"{sha256(body).hexdigest()}"', "cache-control": "no-cache"}
     if cached_etag == validators["etag"]:
         return HTTPStatus.NOT_MODIFIED, validators, b""
     return HTTPStatus.OK, headers | validators, body

@@ -243,7 +243,7 @@ class StatusListSync:
         if kept is None or kept.header is None or kept.epoch.ids != (source.voter,):
             return
         if report.height > kept.height + 1 and report.history == kept.history != self._rolled_back_history:
-            with suppress(NotFoundError):  # The block is archived, or the node runs release 0.4.
+            with suppress(NotFoundError):  # The block is archived.
                 raw = await source.get(file_name("commit", str(kept.height)))
                 if self.known.check_commit(read(raw, QuorumCertificate[Commit])) != kept.header:
                     self._record_rollback(kept, raw)

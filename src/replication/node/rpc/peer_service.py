@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
-from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+from replication._util.limits import PROTOCOL_VERSION
 from replication._util.logs import LimitedLog
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all
@@ -243,13 +243,12 @@ class PeerService:
                 RpcReason.MALFORMED_MESSAGE, f"A peer stream must have a Hello message in its metadata {HELLO_KEY}"
             ) from None
         # Adjacent releases both support the cluster's active version.
-        if abs(hello.version - PROTOCOL_VERSION) > 1 or hello.version < OLDEST_PROTOCOL_VERSION:
+        if abs(hello.version - PROTOCOL_VERSION) > 1:
             raise RequestRejectedError(
                 RpcReason.WRONG_PROTOCOL_VERSION,
                 (
                     f"{sender} uses protocol version {hello.version}, but this node uses version "
-                    f"{PROTOCOL_VERSION}. Run the same release on both nodes. A cluster of release 0.3.0 or earlier "
-                    "cannot be upgraded."
+                    f"{PROTOCOL_VERSION}. Run the same release on both nodes."
                 ),
             )
         if hello.cluster != self._keys.cluster:

@@ -160,7 +160,7 @@ class RpcReason(StrEnum):
     """
 
     WRONG_PROTOCOL_VERSION = "WRONG_PROTOCOL_VERSION"
-    """The protocol versions of two nodes differ by more than 1, or one node runs release 0.3.0 or earlier.
+    """The protocol versions of two nodes differ by more than 1.
 
     Upgrade all nodes to one release before you upgrade any node to the next.
     """

@@ -165,7 +165,7 @@ def check_access(path: str | os.PathLike[str]) -> NodeDirAccess:
 def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -> tuple[NodeConfig, Genesis]:
     """Check that a node directory's files exist with safe permissions, and return its configuration and genesis."""
     _require_files(node_dir, required)
-    genesis = load_genesis(node_dir.genesis)  # Read first, because it identifies a directory of an obsolete version.
+    genesis = load_genesis(node_dir.genesis)  # Read first, because an unsupported version explains all other errors.
     config = read_config(node_dir.config)
     inputs = input_files(node_dir.path, config)
     if not is_loopback(split_address(config.listen)[0]):  # Local test clusters can be in any directory.

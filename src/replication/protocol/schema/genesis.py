@@ -16,7 +16,7 @@ from typing import Final
 from replication._util.addresses import split_address
 from replication._util.codec import Digest, Number, TaggedStruct, decode_pretty, encode_pretty
 from replication._util.errors import MalformedError
-from replication._util.limits import PROTOCOL_VERSION
+from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
 from replication.protocol.crypto.pki import check_ca
 from replication.protocol.errors import CertificateError, GenesisError, UpgradeNeededError
 from replication.protocol.schema.epochs import Epoch, ExecutorIdentity, Voter, admit
@@ -25,9 +25,6 @@ from replication.protocol.schema.status_list import EMPTY, Approver, Hold, Statu
 from replication.protocol.schema.voting_rules import ClusterRules
 
 MAX_NAME_LENGTH: Final = 64
-
-_OBSOLETE_FORMAT: Final = re.compile(rb'^  "type": "genesis(-2|-3)?"|^    "protocol_version": 1\b', re.MULTILINE)
-"""The type tags of release 0.1, and the protocol version of releases 0.2 and 0.3."""
 
 _VERSION: Final = re.compile(rb'^    "protocol_version": (\d{1,5})\b', re.MULTILINE)
 """The protocol version, which must be found even in a file that this release cannot parse."""
@@ -146,17 +143,10 @@ def parse_genesis(raw: bytes) -> Genesis:
         The validated genesis file.
 
     Raises:
-        GenesisError: The file is malformed, has an obsolete format, or contains an invalid key, proof of possession or
-            voting rule.
+        GenesisError: The file is malformed, has an unsupported version, or contains an invalid key, proof of possession
+            or voting rule.
         UpgradeNeededError: The file states a newer protocol version, and this release cannot read it.
     """
-    if _OBSOLETE_FORMAT.search(raw):
-        raise GenesisError(
-            "the cluster was created by release 0.3.0 or earlier (protocol version 1), so this release cannot read its "
-            "directories, backups and records. Nothing was changed. Use the old release to run that cluster and to "
-            "verify its records, or create a new cluster in another directory with `acp dev --dir`, `acp up`, "
-            "`acp init` or `acp admin issuer create`."
-        )
     try:
         document = decode_pretty(raw, GenesisDocument)
         genesis = Genesis(document, encode_pretty(document))
@@ -171,7 +161,10 @@ def parse_genesis(raw: bytes) -> Genesis:
         # The validity period is not checked, because audit logs are verified long after the CA has expired.
         check_ca(genesis.ca_certificate)
     except (MalformedError, CertificateError, ValueError) as error:
-        require_protocol(max(map(int, _VERSION.findall(raw)), default=0))
+        version = max(map(int, _VERSION.findall(raw)), default=PROTOCOL_VERSION)
+        require_protocol(version)
+        if version < OLDEST_PROTOCOL_VERSION:
+            raise GenesisError(f"unsupported protocol version {version}. Use the release that wrote it.") from error
         raise GenesisError(
             f"{error}. Correct the genesis file, or the options and voting rules from which you create it."
         ) from error

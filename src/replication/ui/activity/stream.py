@@ -77,7 +77,7 @@ class StreamCursor:
     @property
     def text(self) -> str:
         """The cursor as one word. It ends with a checksum, because a damaged position could skip events."""
-        # Without a repair, the text has the three fields that release 0.4.0 wrote.
+        # `parse` accepts one text for each cursor, and stored cursors have the fourth field only after a repair.
         payload = msgpack.encode((self.cluster, self.calls, self.sequence, self.repaired)[: 4 if self.repaired else 3])
         encoded = base64.urlsafe_b64encode(payload).decode().rstrip("=")
         return f"{_CURSOR_PREFIX}{encoded}.{sha256(payload).hexdigest()[:8]}"

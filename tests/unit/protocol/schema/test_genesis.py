@@ -135,9 +135,8 @@ FLAWS: dict[str, tuple[str, Any, str]] = {
     ),
     "a default that is written out": ("executors", [], "canonical|reformatted"),
     "an empty name": ("name", "", "printable"),
-    "first obsolete format": ("type", "genesis", "release 0.3.0 or earlier"),
-    "second obsolete format": ("type", "genesis-2", "release 0.3.0 or earlier"),
-    "third obsolete format": ("type", "genesis-3", "release 0.3.0 or earlier"),
+    "another format": ("type", "genesis-3", "genesis-3"),
+    "an unsupported version": ("rules.protocol_version", 1, "unsupported protocol version 1"),
 }  # fmt: skip
 
 

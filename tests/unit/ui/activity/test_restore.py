@@ -26,7 +26,7 @@ def test_resume_at_goes_back_only_to_the_first_repair_that_the_reader_did_not_kn
     assert chain.resume_at(2, 0) == 2
 
 
-def test_stream_cursor_keeps_its_repair_and_reads_the_text_of_release_0_4() -> None:
+def test_stream_cursor_keeps_its_repair_and_reads_a_stored_text_without_one() -> None:
     repaired = StreamCursor("c", "calls", 7, 3)
     assert StreamCursor.parse(repaired.text, "c", "a test") == repaired
     assert StreamCursor.parse("acp1.k6FjpWNhbGxzBw.654e8998", "c", "a test") == StreamCursor("c", "calls", 7)

@@ -135,9 +135,9 @@ class PermitEvaluator:
             )
         if request.cluster != self._cluster:
             return Judgment.error(VerdictCode.INVALID_REQUEST, "the request is for another cluster")
-        # An old enforcement point would open a connection that a policy, or shadow mode, had allowed as a tool call.
+        # A stored grant for a network connection must not allow a tool call.
         if request.tool == RESERVED_TOOL:
-            return Judgment.error(VerdictCode.INVALID_REQUEST, "the voters no longer decide on network connections")
+            return Judgment.error(VerdictCode.INVALID_REQUEST, "the tool's name is reserved")
         # Otherwise an enforcement point could collect verdicts over days.
         if abs(request.requested_ms - now_ms) > max_clock_skew_ms:
             proven_ms = min(now_ms - request.requested_ms, skew_ms)

@@ -78,7 +78,11 @@ MAX_BATCH_BYTES: Final = 128 * 1024
 """The maximum size of one message of permit requests, which a node processes without yielding."""
 
 RESERVED_TOOL: Final = "acp.connect"
-"""The name that no tool can have, because release 0.4 requested network connections under it (PROTOCOL.md §17.16)."""
+"""The name that no tool can have (PROTOCOL.md §17.16).
+
+A stored audit log can have reviews and grants of network connections under this name. A tool with the same name would
+inherit what the approvers allowed for a connection.
+"""
 
 
 MINUTE_MS: Final = 60_000
