@@ -48,7 +48,7 @@ reason = "test"
 """
 
 ANY_PAYER = Edit(
-    "_propose_for",
+    "propose_for",
     "requested_by=requested_by,",
     "requested_by=request.evidence.get('client', requested_by), reserve='reserve' in request.evidence,",
 )
