@@ -131,7 +131,7 @@ class Output(Generic[E_]):
     """The work that the caller of a replica has to perform.
 
     The caller first makes `bodies`, `committed` and any changed hard state durable in one write. It then sends the
-    messages in `send`, and finally handles `behind` and `announced`.
+    messages in `send`, and finally handles `behind`.
     """
 
     bodies: list[Block] = field(default_factory=list)
@@ -139,8 +139,6 @@ class Output(Generic[E_]):
     send: list[Send] = field(default_factory=list)
     behind: list[tuple[str, int]] = field(default_factory=list)
     """The peers that claim to have blocks that this replica lacks, each with the claimed height."""
-    announced: list[Command] = field(default_factory=list)
-    """The batches on the agenda of the next block, on which the local voter can cast early votes."""
 
 
 @dataclass
@@ -215,7 +213,9 @@ class Replica(Generic[E_]):
         known_height: int = 0,
     ) -> None:
         self.voter = voter
-        self.out: Output[E_] = Output()
+        self._out: Output[E_] = Output()
+        self.announced: list[Command] = []
+        """The batches on the agenda of the next block that `take_announced` has not returned yet."""
         self.head = restored.header
         """The header of the last committed block."""
         self.certificate = restored.certificate
@@ -408,9 +408,24 @@ class Replica(Generic[E_]):
 
         If the output contains a committed block, the caller must make the block durable before the next input.
         """
-        out = self.out
-        self.out = Output()
+        out = self._out
+        self._out = Output()
         return out
+
+    def take_announced(self) -> list[Command]:
+        """Return and reset the newly announced batches, on which the local voter can cast early votes."""
+        announced = self.announced
+        self.announced = []
+        return announced
+
+    @property
+    def has_committed(self) -> bool:
+        """Whether the output contains a committed block."""
+        return bool(self._out.committed)
+
+    def broadcast(self, certificate: QuorumCertificate) -> None:
+        """Send all peers a certificate that this replica has not received from them."""
+        self._send(None, certificate)
 
     def mark_durable(self, state: SafetyState) -> None:
         """Record that the hard state `state` has been written to disk."""
@@ -589,7 +604,7 @@ class Replica(Generic[E_]):
 
     def _announce(self, batches: list[Command]) -> None:
         """Send the agenda of the next block to the local voter and to all peers (§8)."""
-        self.out.announced += batches
+        self.announced += batches
         self._send(None, Agenda.of(self.height + 1, batches), before_sync=True)
 
     def _propose_new_block(self, commands: tuple[Command, ...], time_ms: int) -> None:
@@ -690,7 +705,7 @@ class Replica(Generic[E_]):
             )
         except CommandError as error:
             raise PeerError(f"the agenda from {sender} contains an invalid batch: {error}") from error
-        self.out.announced += [command for command in commands if command.announces]
+        self.announced += [command for command in commands if command.announces]
 
     def _on_proposed(self, sender: str, message: Proposed) -> None:
         """Handle a PROPOSE and its block (§4.2)."""
@@ -832,7 +847,7 @@ class Replica(Generic[E_]):
         if block.hash in self._bodies:
             return
         self._bodies[block.hash] = block
-        self.out.bodies.append(block)
+        self._out.bodies.append(block)
         if len(self._bodies) > limits.MAX_BODIES:
             lock = self._safety.state.lock
             current = self._round.block
@@ -904,7 +919,7 @@ class Replica(Generic[E_]):
             return
         if record.epoch > self.epoch.number:
             # §11: the voters of that epoch are not known yet, so this is only a hint about where to fetch blocks.
-            self.out.behind.append((sender, record.height))
+            self._out.behind.append((sender, record.height))
             return
         # The coordinator has only collected the signatures. Its word that a quorum has signed counts for nothing.
         check_certificate(certificate, type(record), self._cluster, self.epoch)
@@ -915,7 +930,7 @@ class Replica(Generic[E_]):
             self._on_commit_certificate(sender, certificate)
         elif record.height > self.height + 1:
             # A prepare certificate shows that the height below it is committed (§14, L2).
-            self.out.behind.append((sender, record.height - 1))
+            self._out.behind.append((sender, record.height - 1))
         elif has_type(certificate, Prepare):
             self._on_prepare_certificate(sender, certificate)
 
@@ -929,7 +944,7 @@ class Replica(Generic[E_]):
             self._enter_by_certificate(certificate)
             self._decide(certificate)
         else:
-            self.out.behind.append((sender, record.height))
+            self._out.behind.append((sender, record.height))
 
     def _on_prepare_certificate(self, sender: str, certificate: QuorumCertificate[Prepare]) -> None:
         """Handle a verified prepare certificate for the next height (§4.3)."""
@@ -1047,12 +1062,12 @@ class Replica(Generic[E_]):
         self.certificate = certificate
         self._wanted = None
         self._bodies.clear()
-        self.out.announced = []  # Early votes on this block's agenda can no longer count.
+        self.announced = []  # Early votes on this block's agenda can no longer count.
         self._begin_round()
         self.pacemaker.record_commit()
         self._builder.block_committed(block, execution, self._now_ms)
         self._observe_votes(*execution.effective)
-        self.out.committed.append(Committed(block, certificate, execution))
+        self._out.committed.append(Committed(block, certificate, execution))
         if self._application.epoch.number != self.epoch.number:
             self._begin_epoch()
 
@@ -1211,7 +1226,7 @@ class Replica(Generic[E_]):
             if committed.record.height == self.height + 1 and committed.record.block in self._bodies:
                 self._decide(committed)
             elif source != self.voter:
-                self.out.behind.append((source, committed.record.height))
+                self._out.behind.append((source, committed.record.height))
         if lock is not None and lock.record.height == self.height + 1:
             self._safety.lock(lock)
 
@@ -1326,7 +1341,7 @@ class Replica(Generic[E_]):
             for timeout in justification.timeouts:
                 height = timeout.record.height
                 if height > self.height and timeout.signer != self.voter:
-                    self.out.behind.append((timeout.signer, height))
+                    self._out.behind.append((timeout.signer, height))
         elif justification.lock is not None:
             self._wanted = justification.lock
             self._send(None, BlockRequest(justification.lock.record.block))
@@ -1579,7 +1594,7 @@ class Replica(Generic[E_]):
         return kind(self._cluster, self.epoch.number, self.view, block.height, block.hash)
 
     def _send(self, to: str | None, message: Message, *, before_sync: bool = False) -> None:
-        self.out.send.append(Send(to, message, before_sync))
+        self._out.send.append(Send(to, message, before_sync))
 
     def _has_missed(self, height: int) -> bool:
         """Return whether a peer at `height` has missed a committed block (§11).

@@ -158,7 +158,7 @@ def test_agenda_is_accepted_only_from_coordinator_and_once_per_round() -> None:
     early = Agenda(agenda.height + 1, agenda.batches)
     for sender, message, expected in [("m2", agenda, 0), ("m0", early, 0), ("m0", agenda, 1), ("m0", agenda, 0)]:
         replica.receive(sender, message, now_ms)
-        assert len(replica.take_output().announced) == expected
+        assert len(replica.take_announced()) == expected
     with pytest.raises(PeerError, match="5 batches for 4 voters"):
         world.core(3).receive("m0", Agenda(agenda.height, 5 * agenda.batches), now_ms)
 
