@@ -253,7 +253,7 @@ class ApprovalService:
         return ApprovalStatus("", Decision.NO_QUORUM, reason=reason, cause=cause)
 
     def _require_quorum(self) -> None:
-        if not self._core.can_decide(self._driver.clock()):
+        if not self._core.contacts.can_decide(self._driver.clock()):
             raise NoQuorumError(f"{self._core.voter} cannot reach a quorum of the nodes. Retry on another node.")
 
 

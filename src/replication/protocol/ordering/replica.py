@@ -213,6 +213,7 @@ class Replica(Generic[E_]):
         known_height: int = 0,
     ) -> None:
         self.voter = voter
+        self.known_height = known_height
         self._out: Output[E_] = Output()
         self.announced: list[Command] = []
         """The batches on the agenda of the next block that `take_announced` has not returned yet."""

@@ -141,7 +141,7 @@ class Driver:
     """A voter's driver and core, which commit each record that has an effect in a block of its own."""
 
     def __init__(self, builder: LedgerBuilder, voter: str) -> None:
-        self.core = self
+        self.core = self.contacts = self
         self.genesis = builder.genesis
         self._builder = builder
         self._voter = voter

@@ -51,7 +51,7 @@ class LedgerDriver:
             application=self.builder.application,
             propose=self._commit,
             await_decision=lambda *ticket: self.tickets.put_nowait(ticket),
-            can_decide=lambda _: self.has_quorum,
+            contacts=SimpleNamespace(can_decide=lambda _: self.has_quorum),
         )
         self._service = ApprovalService(cast("Any", self))
 

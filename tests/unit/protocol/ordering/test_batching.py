@@ -176,7 +176,7 @@ def test_message_count_grows_linearly_with_cluster_size() -> None:
     assert kinds[CommandOffer] <= 12 * (1 + blocks), "a batch, and a ballot for each block"
     assert kinds.total() - kinds[CommandOffer] - kinds[Heartbeat] <= 12 * 6 * blocks, "no message is resent"
     assert kinds[Heartbeat] <= 13 * 10 * 3, "at most ten heartbeats per second per voter"
-    assert {len(core.in_contact(world.host(0).local_ms())) for core in world.cores} == {12}
+    assert {len(core.contacts.in_contact(world.host(0).local_ms())) for core in world.cores} == {12}
 
 
 @pytest.mark.slow
