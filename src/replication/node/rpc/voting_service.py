@@ -134,7 +134,7 @@ class VoteService:
             raise RequestRejectedError(Reason.GOVERNANCE_REFUSED, AUTOMATIC_CHECKPOINTS)
         if request.action == RELEASE and request.seen is None:
             release = proposal
-            proposal = await self._driver.read(lambda _: self._core.match_committed_release(release, disclosure))
+            proposal = await self._driver.read(lambda _: self._core.outbox.match_committed_release(release, disclosure))
         return await self.submit_proposal(proposal, disclosure, waits=request.wait_for_decision)
 
     async def submit_proposal(self, proposal: Proposal, disclosure: Disclosure | None, *, waits: bool) -> ProposalInfo:
@@ -148,7 +148,7 @@ class VoteService:
         if not await self._await_decision(info.digest):
             # The request matched another voter's proposal, which was then withdrawn. Propose it again from this voter.
             return await self.submit_proposal(
-                self._core.with_current_time(proposal, host_time_ms()), disclosure, waits=True
+                self._core.outbox.with_current_time(proposal, host_time_ms()), disclosure, waits=True
             )
         return await read_proposal(self._driver, outcome.proposal_id)
 
