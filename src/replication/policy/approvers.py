@@ -2,7 +2,7 @@
 
 Approvers are not voters. A voter *follows* a group of them, which means that it votes as they do once enough of them
 have voted. The `[policy]` table of the node names the default group, and a policy file can name other groups for its
-agents or for single tools. The node collects all of these with `approver_policy_of`, and `LocalVoter` asks
+agents or for single tools. The node collects all of these with `approver_policy_of`, and `Judge` asks
 `follow_approvers` for the vote on an open proposal.
 
 A trust domain is all the keys that an attacker would obtain from one host or console. The rules count the approvers'

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.node.cores import voter_and_judge
 from tests.support.protocol.approvers import enrolled
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
 from replication.api.messages.cluster import ApproverPolicy
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import VoteValue
-from replication.node.core.local_voter import LocalVoter
 from replication.policy.approvers import approver_policy_of, groups_for, require_file_groups
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
@@ -97,7 +97,7 @@ def test_voter_approves_only_after_every_group_even_manually(
     call = builder.pending_call(builder.reviewed(builder.request("bank", tool=tool)))
     builder.block(builder.batch(call))
     builder.block(*(builder.relay(phone.approval(call.digest, value)) for phone, value in phones.items()))
-    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=True, approver_policy=policy)
+    voter, _ = voter_and_judge("m2", builder.keys["m2"], builder.application, has_policy=True, approver_policy=policy)
     voter.restore(())
     ballot: Any = voter.ballot()
     assert ("" if ballot is None else ballot.body.votes[0].value) == expected

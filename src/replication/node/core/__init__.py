@@ -2,8 +2,14 @@
 
 These modules read no clock, draw no random numbers and open no files or sockets. The linter enforces this.
 
-* `state_machine`: `Core`, which combines the replica, the ledger, the local voter and block synchronization.
-* `local_voter`: the voter, which casts and signs this node's votes.
+* `state_machine`: `Core`, which takes every input, and has the driver write before it sends. It has these parts:
+    * `judge`: chooses this voter's automatic votes.
+    * `local_voter`: records and signs its votes.
+    * `ballots`: decides when the signed votes leave.
+    * `outbox`: holds the requests of clients until their reply.
+    * `evidence`: fetches and erases the evidence of proposals.
+    * `catch_up`: fetches missing blocks, and refuses forks.
+    * `contacts`: knows which peers are reachable.
 * `dry_run`: the test proposals with which `acp doctor` finds out what the ledger would refuse.
 * `inbox`: the fair queue of incoming peer messages.
 * `tool_calls`: this voter's verdicts on tool calls, and the votes that follow from them.

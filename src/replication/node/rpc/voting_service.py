@@ -36,7 +36,7 @@ from replication.api.messages.voting import (
 from replication.consensus.approval import PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ProposalStatus
-from replication.node.core.local_voter import AUTOMATIC_CHECKPOINTS
+from replication.node.core.judge import AUTOMATIC_CHECKPOINTS
 from replication.node.errors import ArchivedError, RequestRejectedError
 from replication.node.rpc.idempotency import IdempotencyCache
 from replication.node.rpc.paging import read_page

@@ -215,6 +215,8 @@ class Replica(Generic[E_]):
         self.voter = voter
         self.known_height = known_height
         self._out: Output[E_] = Output()
+        self.has_committed = False
+        """Whether the output contains a committed block."""
         self.announced: list[Command] = []
         """The batches on the agenda of the next block that `take_announced` has not returned yet."""
         self.head = restored.header
@@ -411,6 +413,7 @@ class Replica(Generic[E_]):
         """
         out = self._out
         self._out = Output()
+        self.has_committed = False
         return out
 
     def take_announced(self) -> list[Command]:
@@ -418,11 +421,6 @@ class Replica(Generic[E_]):
         announced = self.announced
         self.announced = []
         return announced
-
-    @property
-    def has_committed(self) -> bool:
-        """Whether the output contains a committed block."""
-        return bool(self._out.committed)
 
     def broadcast(self, certificate: QuorumCertificate) -> None:
         """Send all peers a certificate that this replica has not received from them."""
@@ -1069,6 +1067,7 @@ class Replica(Generic[E_]):
         self._builder.block_committed(block, execution, self._now_ms)
         self._observe_votes(*execution.effective)
         self._out.committed.append(Committed(block, certificate, execution))
+        self.has_committed = True
         if self._application.epoch.number != self.epoch.number:
             self._begin_epoch()
 

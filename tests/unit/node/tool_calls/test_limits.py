@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from msgspec import Raw
+from tests.support.node.cores import voter_and_judge
 from tests.support.protocol.approvers import enrolled
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from tests.support.protocol.limits import charge, signed_verdict
@@ -17,7 +18,6 @@ from replication.admin.doctor.checks import Severity
 from replication.admin.doctor.outcomes import diagnose_refusals
 from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
-from replication.node.core.local_voter import LocalVoter
 from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import PolicySet
@@ -230,7 +230,7 @@ def test_voter_approves_a_call_that_may_exceed_a_limit_only_after_its_approvers(
     builder = LedgerBuilder(rules=rules, key=real_key)
     phones = [enrolled(builder, name) for name in ("anna", "bob")]
     policy = ApproverPolicy(FollowedGroup("oncall", 2, 2))
-    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=True, approver_policy=policy)
+    voter, _ = voter_and_judge("m2", builder.keys["m2"], builder.application, has_policy=True, approver_policy=policy)
     voter.restore(())
 
     def vote_after(*commands: Any) -> str:

@@ -9,6 +9,7 @@ from typing import Any
 import nacl.bindings
 import pytest
 from msgspec.structs import replace
+from tests.support.node.cores import voter_and_judge
 from tests.support.protocol.approvers import Phone, enrolled, sample_approver_ledger
 from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import Forgery, LedgerBuilder, real_key
@@ -17,7 +18,6 @@ from acp_harness.simulation.approvers import rules_requiring_approvers
 from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.consensus.approval import ApprovalRules
 from replication.errors import VerificationError
-from replication.node.core.local_voter import LocalVoter
 from replication.node.storage.scrubber import scrub
 from replication.node.storage.store import Store
 from replication.policy.approvers import follow_approvers
@@ -398,7 +398,7 @@ def vote_of_policy(
     """Return how a voter with the given policy votes at startup, after the given devices have voted."""
     proposal = builder.proposal(**proposal_fields)
     builder.block(builder.batch(proposal), *(builder.relay(phone.approval(proposal.digest, value)) for phone in phones))
-    voter = LocalVoter("m2", builder.keys["m2"], builder.application, has_policy=False, approver_policy=policy)
+    voter, _ = voter_and_judge("m2", builder.keys["m2"], builder.application, has_policy=False, approver_policy=policy)
     voter.restore(())
     ballot: Any = voter.ballot()
     builder.block(builder.close(proposal))

@@ -2,7 +2,7 @@
 
 A tool call that needs a review becomes a proposal, called a *pending call*. By then this voter has usually judged the
 call, and its vote should agree with that verdict. `PermitPipeline` therefore records each verdict here, and
-`LocalVoter` looks it up with `own_verdict`.
+`Judge` looks it up with `own_verdict`.
 
 The memory is a bounded cache. Usually the voter can also find its verdict in the proposal, which carries the verdicts
 that the enforcement point received. The cache matters when it cannot: a proposal never carries a denial, a verdict may
