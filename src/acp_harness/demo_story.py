@@ -34,9 +34,9 @@ from replication.admin.local.local_cluster import LocalCluster, sidecar_address
 from replication.api.client import AsyncClient, wait_until_ready, wait_until_settled
 from replication.api.messages.tool_calls.verdicts import ListVerdictsRequest
 from replication.api.messages.voting import ProposalInfo, TallyInfo
-from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.audit import write_lines
 from replication.errors import PermitDeniedError, PermitPendingError, ReplicationError
+from replication.history.files import read_lines
 from replication.node.setup.directory import NodeDirectory
 from replication.protocol.schema.audit_chain import CommittedBallot, Entry
 from replication.protocol.schema.tool_calls.permits import PermitVerdict

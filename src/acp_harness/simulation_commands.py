@@ -22,10 +22,10 @@ from acp_harness.simulation.scenario import draw
 from acp_harness.simulation.strategies import matching, run_strategies
 from acp_harness.simulation.twins import run_all
 from acp_harness.simulation.world import run
-from replication.cli.audit.archive_files import read_lines
 from replication.cli.audit.verify import join_chunks
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, pairs, table
+from replication.history.files import read_lines
 
 WorkersOption = Annotated[int, typer.Option(help="Number of worker processes.", min=1, max=64)]
 

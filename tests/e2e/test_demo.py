@@ -11,8 +11,8 @@ import pytest
 
 from acp_harness import demo, demo_story
 from acp_harness.__main__ import main
-from replication.cli.audit.archive_files import read_lines
 from replication.cli.common.main import ExitCode
+from replication.history.files import read_lines
 from replication.protocol.verify.copies import LogCopy
 
 

@@ -21,9 +21,9 @@ from replication._util.version import VERSION
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision
 from replication.enforcer.permits.objections import OBJECTIONS
+from replication.history.decisions import VerifiedDecision
 from replication.protocol.schema.genesis import Genesis
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
-from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import Gap, Record
 from replication.ui.text.calls import render_agent, render_call, render_caller
 from replication.ui.text.describe import describe

@@ -20,10 +20,10 @@ from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.rules_file import read_rules
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.history.entries import read_change
 from replication.protocol.schema.audit_chain import ApprovedChange
 from replication.protocol.schema.epochs import Replace, UpdateRules, apply_change
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.text.entries import read_change
 
 RULES = ClusterRules(
     majority_threshold=Fraction(3, 5),

@@ -11,6 +11,7 @@ from tests.support.protocol.recorder import make_genesis
 from tests.support.ui.ocsf import validate_event
 
 from replication.errors import UsageError
+from replication.history.decisions import VerifiedDecision
 from replication.protocol.schema.evidence import NO_EVIDENCE
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
@@ -19,7 +20,6 @@ from replication.protocol.schema.tool_calls.commands import PendingCall
 from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
-from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import Gap, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
 from replication.verify import CertificateReport

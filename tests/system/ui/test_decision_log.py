@@ -24,8 +24,8 @@ from replication.api.messages.tool_calls.verdicts import VerdictPage
 from replication.api.messages.voting import CertificateText
 from replication.cli.common.main import ExitCode
 from replication.errors import UnavailableError
+from replication.history.decisions import VerifiedDecision
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import DecisionLog, Gap, Record, StreamCursor
 
 pytestmark = pytest.mark.slow

@@ -20,9 +20,10 @@ from replication.api.messages.cluster import Membership
 from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
+from replication.history.entries import read_entry
 from replication.protocol.schema.audit_chain import AuditEventType
 from replication.ui.html import moment
-from replication.ui.text.entries import read_entry, summarize_entry
+from replication.ui.text.entries import summarize_entry
 from replication.ui.text.status import receipt_signer
 
 RETRY_SECONDS = 1.0

@@ -14,9 +14,7 @@ from rich.console import RenderableType
 from replication.admin.doctor.examination import SURVEY_SECONDS, collect_observations
 from replication.api.client import AsyncClient
 from replication.api.client.config import genesis_of
-from replication.cli.audit.archive_files import confirm_early_blocks, expand, local_archives, warn_of_sole_voter
-from replication.cli.audit.audit_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
-from replication.cli.audit.audit_summary import PROPOSAL_STATES, ReportData
+from replication.cli.audit.archives import warn, warn_of_sole_voter
 from replication.cli.common.completion import voter_ids
 from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.options import GenesisOption
@@ -24,8 +22,12 @@ from replication.cli.common.output import CommandResult, note, pairs, plain_stri
 from replication.cli.common.trusted_files import load_trusted_epochs
 from replication.consensus.model import VoteValue
 from replication.errors import UnknownNodeError
+from replication.history.files import confirm_early_blocks, expand, local_archives
+from replication.history.report_sources import DEFAULT_ENTRIES, ReportInput, load_from_cluster, load_from_exports
+from replication.history.summary import PROPOSAL_STATES, Event, ReportData
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.html import milliseconds, moment
+from replication.ui.text.entries import describe_event
 from replication.ui.text.labels import label
 
 
@@ -60,7 +62,7 @@ def report(
         directory = options.directory or options.node_dir
         known = load_trusted_epochs(genesis, directory)
         warn_of_sole_voter(known)
-        report_input = load_from_exports(expand(exported, known.genesis), known, last)
+        report_input = load_from_exports(expand(exported, known.genesis, warn), known, last, warn)
         if genesis is None:  # The directory may have been discovered.
             note(f"Verified the exported log against the genesis file in {directory}.")
     if report_input.gap:
@@ -73,7 +75,7 @@ def report(
 
 def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     config = options.client_config()
-    archives = local_archives(genesis_of(config), options.directory, options.node_dir)
+    archives = local_archives(genesis_of(config), options.directory, options.node_dir, warn=warn)
 
     def confirm(known: EpochChain) -> None:
         with options.open() as client:
@@ -82,7 +84,7 @@ def _load_from_cluster(options: ConnectionOptions, last: int) -> ReportInput:
     async def load() -> ReportInput:
         observations = await collect_observations(config, min(SURVEY_SECONDS, options.timeout), note)
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
-            return await load_from_cluster(client, observations, last, archives, confirm)
+            return await load_from_cluster(client, observations, last, archives, confirm, warn)
 
     return asyncio.run(load())
 
@@ -167,9 +169,20 @@ def _document(report_input: ReportInput) -> dict[str, object]:
         ],
         "agreement": data.agreement,
         "blocs": data.blocs,
-        "view_changes": data.view_changes,
-        "changes": data.changes,
-        "equivocations": data.equivocations,
+        "view_changes": list(map(_event_document, data.view_changes)),
+        "changes": list(map(_event_document, data.changes)),
+        "equivocations": list(map(_event_document, data.equivocations)),
         "can_decide": report_input.can_decide,
         "findings": report_input.findings,
+    }
+
+
+def _event_document(event: Event) -> dict[str, object]:
+    return {
+        "sequence": event.entry.sequence,
+        "time_ms": event.entry.time_ms,
+        "epoch": event.epoch,
+        "actor": event.actor,
+        "description": describe_event(event),
+        "proposal_id": event.entry.proposal_id,
     }

@@ -22,14 +22,15 @@ from replication._util.files import read_file, sync_directory, write_file
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient, Client
 from replication.api.client.config import genesis_of
-from replication.cli.audit.archive_files import confirm_early_blocks, local_archives
+from replication.cli.audit.archives import warn
 from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.output import note, stream_to_stdout
 from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError
+from replication.history.decisions import VerifiedDecision
+from replication.history.files import confirm_early_blocks, local_archives
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.activity.decisions import VerifiedDecision
 from replication.ui.activity.stream import DecisionLog, Record, StreamCursor
 from replication.ui.ocsf import ocsf_event
 
@@ -76,12 +77,12 @@ def stream(
     sink.save_cursor()  # A file that is not writable must fail before the first event.
 
     def read_archive(known: EpochChain, missing: range) -> tuple[range, list[VerifiedDecision]]:
-        from replication.cli.audit.archive_reader import archived_decisions
+        from replication.history.archive_reader import archived_decisions
 
-        archives = local_archives(genesis, options.directory, options.node_dir)
+        archives = local_archives(genesis, options.directory, options.node_dir, warn=warn)
         with Client(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
             confirm = cache(lambda: confirm_early_blocks(known, archives, client.export_chain()))
-            return archived_decisions(archives, known, confirm, missing)
+            return archived_decisions(archives, known, confirm, missing, warn)
 
     async def copy_events() -> None:
         async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
@@ -89,7 +90,7 @@ def stream(
                 client,
                 sink.cursor,
                 is_following=follow,
-                warn=lambda text: note(f"warning: {text}"),
+                warn=warn,
                 read_archive=read_archive,
             )
             async with aclosing(log.batches()) as batches:

@@ -24,7 +24,7 @@ import typer
 from msgspec import to_builtins
 from rich.console import RenderableType
 
-from replication.cli.audit.archive_files import expand, local_archives, naming, read_lines, warn_of_sole_voter
+from replication.cli.audit.archives import warn, warn_of_sole_voter
 from replication.cli.common.host_service import USERS, switch_to_service
 from replication.cli.common.options import DirectoryOption, GenesisOption
 from replication.cli.common.output import CommandResult, pairs, progress_bar, result_line, table
@@ -33,6 +33,7 @@ from replication.cli.common.trusted_files import load_trusted_epochs
 from replication.cli.common.views import call_fields
 from replication.consensus.holds import RELEASE
 from replication.errors import CallerError, VerificationError
+from replication.history.files import expand, local_archives, naming, read_lines
 from replication.node.storage.archives import Archive, archive_name, find_gaps
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.certificate import (
@@ -106,8 +107,8 @@ def verify(
     is_log = not files or files[0].is_dir() or (_is_export_file(files[0]) if files[0].is_file() else len(files) > 1)
     logs = files if is_log else files[1:]
     if is_log or logs:
-        local = [] if logs and genesis else local_archives(trusted, directory)
-        log_report = _verify_chain(_with_preceding(expand(logs, trusted), local) if logs else local, known)
+        local = [] if logs and genesis else local_archives(trusted, directory, warn=warn)
+        log_report = _verify_chain(_with_preceding(expand(logs, trusted, warn), local) if logs else local, known)
         if is_log:
             return _export_result(log_report)
     lines = read_lines(files[0])

@@ -12,7 +12,7 @@ from replication._util.codec import decode, encode
 from replication.api.client import Client
 from replication.api.client.async_client import Certificate
 from replication.api.messages.voting import ProposalInfo
-from replication.cli.audit.archive_files import ArchivesOption, confirm_early_blocks
+from replication.cli.audit.archives import ArchivesOption, from_archives
 from replication.cli.audit.audit import write_lines
 from replication.cli.audit.verify import render_certificate
 from replication.cli.common import views
@@ -21,6 +21,7 @@ from replication.cli.common.connection import ConnectionOptions, connection_flag
 from replication.cli.common.options import OutputOption
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
 from replication.errors import NotFoundError, UnavailableError
+from replication.history.files import confirm_early_blocks
 from replication.protocol.errors import OutgrownError
 from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
@@ -142,8 +143,6 @@ def certificate(
             confirm_early_blocks(client.epoch_chain(), (), client.export_chain())
             fetched = client.certificate(proposal_id)
         except (NotFoundError, UnavailableError) as error:
-            from replication.cli.audit.archived_proposal import from_archives  # The import is slow.
-
             with from_archives(error, proposal_id, client, options, archives) as archived:
                 text = archived.certificate()
             fetched = Certificate(text, verify_certificate(text, client.epoch_chain().genesis, client.epoch_chain()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from replication.admin.doctor.policy_status import failed_votes
 from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
-from replication.cli.audit.archive_files import ArchivesOption
+from replication.cli.audit.archives import ArchivesOption, from_archives
 from replication.cli.common import views
 from replication.cli.common.completion import ProposalArgument
 from replication.cli.common.connection import ConnectionOptions
@@ -29,8 +29,6 @@ def show(options: ConnectionOptions, proposal_id: ProposalArgument, archives: Ar
         try:
             proposal = client.get_proposal(proposal_id)
         except NotFoundError as error:
-            from replication.cli.audit.archived_proposal import from_archives  # The import is slow.
-
             with from_archives(error, proposal_id, client, options, archives, with_receipts=True) as archived:
                 proposal = archived.info()
         return _describe(client, proposal)

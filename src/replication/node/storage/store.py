@@ -27,7 +27,7 @@ from replication.node.storage.audit_chain import Base, Section, StoredChain, gen
 from replication.node.storage.database import Database
 from replication.node.storage.evidence import Disclosures
 from replication.node.storage.hard_state import HardState
-from replication.node.storage.proposal_index import INSERT_PROPOSAL, ProposalIndex, open_row
+from replication.node.storage.proposal_index import INSERT_PROPOSAL, ProposalIndex, late_key, open_row
 from replication.node.storage.snapshots import Counts, Snapshot, snapshot_of
 from replication.node.storage.status_table import StatusTable, decode_item
 from replication.protocol.ledger.apply import apply_entry, replay_block
@@ -36,6 +36,7 @@ from replication.protocol.ledger.state import SNAPSHOT_FIELDS, FinishedProposals
 from replication.protocol.ordering.messages import check_certificate
 from replication.protocol.ordering.replica import Committed, Restored
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.audit_chain import CommittedBallot, Entry
 from replication.protocol.schema.blocks import Block, Commit, Header
 from replication.protocol.schema.evidence import SaltedDigest
 from replication.protocol.schema.genesis import Genesis
@@ -137,6 +138,18 @@ class Store:
             # The erased pages remain on disk until a WAL checkpoint. After a crash, `_restore` runs the checkpoint.
             if write.erased:
                 self.database.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def import_entry(self, entry: Entry) -> None:
+        """Store a verified audit entry without its block, and without applying it. Importing it again does no harm.
+
+        A reader of archives fills an `in_memory` store in this way, and can then describe a finished proposal and build
+        its decision certificate as a node does.
+        """
+        self.database.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
+        # A tally lists the votes that it counts. Later votes can only be found through the index.
+        if isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
+            rows = [(late_key(proposal_id), entry.sequence) for proposal_id in entry.data.proposals if proposal_id]
+            self.database.execute_each("REPLACE INTO ballots VALUES (?, ?)", rows)
 
     def _append(self, committed: Committed[Execution]) -> None:
         block = committed.block
@@ -268,6 +281,13 @@ class Store:
         store = cls(path, genesis, connection)
         store.database.guarded(store._restore)
         return store
+
+    @classmethod
+    def in_memory(cls, genesis: Genesis) -> Self:
+        """Return a store that has only block 0, and no file."""
+        connection = sqlite3.connect(":memory:", isolation_level=None)
+        cls.format(connection, genesis, SafetyState())
+        return cls.attach(connection, genesis)
 
     def close(self) -> None:
         """Close the database. Any later use raises `StoreError`."""

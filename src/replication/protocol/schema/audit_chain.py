@@ -135,6 +135,19 @@ class Entry(CanonicalStruct, frozen=True):
         return round(self.timestamp * 1000)
 
 
+def proposal_marker(proposal_id: str = "") -> bytes:
+    """Return bytes that are in the canonical JSON of every entry that names this proposal, or by default any proposal.
+
+    A reader can skip the text that lacks a marker without parsing it. Text that has a marker may still be unrelated.
+    """
+    return encode(proposal_id) if proposal_id else b'"prop-'
+
+
+def event_marker(event_type: AuditEventType) -> bytes:
+    """Return bytes that are in the canonical JSON of every entry of a type. See `proposal_marker`."""
+    return encode({"event_type": event_type})[1:-1]
+
+
 def seconds(time_ms: int) -> int | float:
     """Convert milliseconds to the seconds of an audit entry's timestamp.
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
@@ -17,35 +16,17 @@ from replication.api.client import AsyncClient
 from replication.api.messages.audit import EntryPage, ListEntriesRequest
 from replication.api.messages.voting import GetCertificateRequest
 from replication.errors import OperatorError, UnavailableError, VerificationError
+from replication.history.decisions import VerifiedDecision
 from replication.protocol.schema.audit_chain import AuditEventType
-from replication.protocol.schema.proposals import Proposal
 from replication.protocol.verify.certificate import (
-    CertificateReport,
-    DecisionCertificate,
     claimed_block,
-    verify_certificate,
 )
 from replication.protocol.verify.epochs import EpochChain
-from replication.protocol.verify.errors import read
 from replication.ui.activity.voters import VoterPanel
 
 PAGE_SIZE: Final = 100
 
 POLL_SECONDS: Final = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class VerifiedDecision:
-    """A proposal whose voting has ended, and the facts that its decision certificate proves."""
-
-    proposal: Proposal
-    report: CertificateReport
-
-    @classmethod
-    def of(cls, certificate: str, known: EpochChain) -> VerifiedDecision:
-        """Verify a decision certificate like `verify_certificate`."""
-        report = verify_certificate(certificate, known.genesis, known)
-        return cls(read(certificate.encode(), DecisionCertificate).proposal.item, report)
 
 
 ArchiveReader = Callable[[EpochChain, range], tuple[range, list[VerifiedDecision]]]

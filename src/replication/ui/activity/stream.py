@@ -20,8 +20,9 @@ from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import cancel_all, wait_at_most
 from replication.api.client import AsyncClient
 from replication.errors import UnavailableError, UsageError
+from replication.history.decisions import VerifiedDecision
 from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls
-from replication.ui.activity.decisions import POLL_SECONDS, ArchiveReader, VerifiedDecision, follow_decisions
+from replication.ui.activity.decisions import POLL_SECONDS, ArchiveReader, follow_decisions
 
 BATCH_SIZE: Final = 500
 """The number of undelivered records at which the readers pause."""

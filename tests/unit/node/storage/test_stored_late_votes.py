@@ -8,11 +8,11 @@ from itertools import combinations
 import pytest
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, prepare
 from tests.support.protocol.late_votes import late, late_ledger, settle
-from tests.support.protocol.ledger_builder import LedgerBuilder
+from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs
 
-from replication.cli.audit.audit_summary import build_report_data
 from replication.consensus.model import VoteValue
 from replication.consensus.protocol import ConsensusProtocol
+from replication.history.summary import build_report_data
 from replication.node.errors import StoreDamagedError
 from replication.node.rpc.proposal_responses import past_votes, proposal_info
 from replication.node.storage.proposal_index import late_key
@@ -124,7 +124,7 @@ def test_agreement_of_the_store_and_the_audit_report_equals_the_librarys_for_the
         library.tally(name)
     assert sum(len(late_voters(builder.store, number)) for number in range(1, 7)) > 3
 
-    report = build_report_data(builder.entries(), builder.genesis.epoch)
+    report = build_report_data(builder.entries(), known_epochs(builder))
     for counts in builder.store.counts.agreement, restarted(builder).counts.agreement:
         assert counts.matrix(voters) == library.voter_agreement_matrix() == report.agreement
         assert all(counts.counts(*pair)[1] == report.common(*pair) for pair in combinations(voters, 2))

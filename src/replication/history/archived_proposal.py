@@ -1,7 +1,7 @@
 """Finds one proposal in the archives of the audit log, after the nodes have stopped keeping it.
 
 From time to time, each node moves its older blocks into an archive file. When `acp show prop-0042` asks for a proposal
-that has gone that way, the command falls back on `from_archives`. This module chooses which files to read, and
+that has gone that way, the command falls back on `ArchivedProposal`. This module chooses which files to read, and
 `archive_reader` verifies what is in them, because any file may come from a faulty voter.
 """
 
@@ -10,32 +10,21 @@ from __future__ import annotations
 import json
 import sys
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Sequence
 from itertools import takewhile
-from pathlib import Path
 
-from replication._util.codec import encode
 from replication._util.limits import parse_proposal_id
 from replication.api import convert
-from replication.api.client import Client
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.api.methods import CALLS
-from replication.cli.audit.archive_files import archives_in, confirm_early_blocks, local_archives, naming, read_lines
-from replication.cli.audit.archive_reader import (
-    ArchiveReader,
-    parse_line,
-)
-from replication.cli.common.connection import ConnectionOptions
-from replication.cli.common.output import note
-from replication.errors import NotFoundError, RemoteError, VerificationError
-from replication.node.errors import ArchivedError
+from replication.errors import VerificationError
+from replication.history.archive_reader import ArchiveReader, parse_line
+from replication.history.files import naming, read_lines
 from replication.node.rpc.proposal_responses import proposal_info
-from replication.node.storage.archives import Archive, archive_name, find_gaps
-from replication.node.storage.proposal_index import ProposalRow, late_key
-from replication.protocol.ledger.results import Reason
+from replication.node.storage.archives import Archive
+from replication.node.storage.proposal_index import ProposalRow
 from replication.protocol.ledger.state import FinishedProposal
-from replication.protocol.schema.audit_chain import AuditEventType, CommittedBallot, Entry
+from replication.protocol.schema.audit_chain import AuditEventType, CommittedBallot, Entry, proposal_marker
 from replication.protocol.schema.genesis import require_protocol
 from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import ExportedBlock, SnapshotPart
@@ -50,13 +39,15 @@ class ArchivedProposal(ArchiveReader):
     def __init__(self, proposal_id: str, known: EpochChain, confirm: Callable[[], None] = lambda: None) -> None:
         super().__init__(known, confirm)
         self._id = proposal_id
-        self._wanted = encode(proposal_id)
+        self._wanted = proposal_marker(proposal_id)
         self._latest: dict[str, EpochProof] = {}
         """The latest entry of each event type, with its proof. An expiry counts as a tally."""
+        self._stored = set[int]()
+        """The sequence numbers of all collected entries."""
         self._receipts = set[int]()
         """The sequence numbers of the entries in which executors report on the proposal."""
 
-    def search(self, archives: Sequence[Archive], *, with_receipts: bool) -> bool:
+    def search(self, archives: Sequence[Archive], warn: Callable[[str], None], *, with_receipts: bool) -> bool:
         """Read the archives that have the proposal's entries, and return whether it has ended in them.
 
         Reading an archive is slow, so the search starts where the proposal was opened, and goes forward only while
@@ -66,6 +57,7 @@ class ArchivedProposal(ArchiveReader):
 
         Args:
             archives: The available archives, oldest first. Several voters may have a copy of the same blocks.
+            warn: A function that is told why an archive cannot be used.
             with_receipts: Whether to read on after the tally, because executors' receipts and late votes can be in a
                 later archive.
         """
@@ -87,7 +79,7 @@ class ArchivedProposal(ArchiveReader):
                     has_tally = self._has_complete_tally()
             except (OSError, VerificationError) as error:
                 self._require_supported_protocol(archive)
-                note(f"warning: {error}")
+                warn(str(error))
                 continue
             if has_tally and not with_receipts:
                 break
@@ -124,12 +116,10 @@ class ArchivedProposal(ArchiveReader):
     def _add_entry(self, proof: EpochProof, block: ExportedBlock) -> None:
         super()._add_entry(proof, block)
         entry = proof.entry
+        self._stored.add(entry.sequence)
         self._latest[AuditEventType.TALLY if isinstance(entry.data, Tally) else entry.event_type] = proof
         if entry.event_type == AuditEventType.EXECUTE:
             self._receipts.add(entry.sequence)
-        # A tally lists the votes that it counts. Later votes can only be found through this table.
-        if isinstance(entry.data, CommittedBallot) and entry.data.ballot.is_late:
-            self.store.database.query("REPLACE INTO ballots VALUES (?, ?)", late_key(self._id), entry.sequence)
 
     def _has_complete_tally(self) -> bool:
         """Return whether the tally has been read. Raise `VerificationError` if an entry that it cites is missing."""
@@ -137,8 +127,7 @@ class ArchivedProposal(ArchiveReader):
             return False
         tally = self.store.chain.data(self._latest[AuditEventType.TALLY].entry.sequence, Tally)
         counted = {*(vote.entry for vote in tally.votes.values()), *(vote.entry for vote in tally.approvals.values())}
-        stored = {sequence for (sequence,) in self.store.database.query("SELECT sequence FROM entries")}
-        is_whole = AuditEventType.PROPOSE in self._latest and stored >= {*counted, *tally.excluded.values()}
+        is_whole = AuditEventType.PROPOSE in self._latest and self._stored >= {*counted, *tally.excluded.values()}
         require(is_whole, f"an entry of {self._id} is missing")
         return True
 
@@ -168,54 +157,3 @@ def _proposals_before(archive: Archive) -> int:
         return int(json.loads(snapshot)["state"]["proposals"])
     except (OSError, VerificationError, ValueError, LookupError, TypeError):
         return sys.maxsize
-
-
-@contextmanager
-def from_archives(
-    error: RemoteError,
-    proposal_id: str,
-    client: Client,
-    options: ConnectionOptions,
-    directories: Sequence[Path] | None,
-    *,
-    with_receipts: bool = False,
-) -> Iterator[ArchivedProposal]:
-    """Provide a proposal from the archives, after the cluster has failed to return it.
-
-    Args:
-        error: The cluster's answer.
-        proposal_id: The ID of the proposal.
-        client: The client that asked. It supplies the verified epochs.
-        options: The command's options, which locate the nodes on this host.
-        directories: The values of --archives. Without any, the archives of the nodes on this host are read.
-        with_receipts: See `ArchivedProposal.search`.
-
-    Raises:
-        RemoteError: The archives do not have the proposal either.
-    """
-    if error.reason == Reason.UNKNOWN_PROPOSAL:  # The proposal never existed, so no archive has it.
-        raise error
-    genesis = client.epoch_chain().genesis
-    archives = (
-        archives_in(directories, genesis)
-        if directories
-        else local_archives(genesis, options.directory, options.node_dir)
-    )
-    known = client.epoch_chain()
-    archived = ArchivedProposal(
-        proposal_id, known, lambda: confirm_early_blocks(known, archives, client.export_chain())
-    )
-    with closing(archived.store):
-        if archived.search(archives, with_receipts=with_receipts):
-            note(f"Read {proposal_id} from the archives.")
-            yield archived
-        elif archives and error.reason == ArchivedError.reason:
-            gaps = find_gaps(archives, max(archive.last for archive in archives))
-            missing = ", ".join([*(archive_name("*", *gap) for gap in gaps), "any later archives"])
-            raise NotFoundError(
-                f"{proposal_id} is archived, but is in none of the {len(archives)} archives that were found. They lack "
-                f"{missing}. Copy the archives of another voter, and specify them with --archives DIR.",
-                reason=error.reason,
-            ) from error
-        else:
-            raise error

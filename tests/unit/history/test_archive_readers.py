@@ -22,12 +22,13 @@ from replication._util.limits import DAY_MS, format_proposal_id
 from replication.api import convert
 from replication.api.messages.audit import EntryInfo, EntryPage
 from replication.api.messages.voting import ProposalInfo
-from replication.cli.audit.archive_files import archives_in, expand, read_lines
-from replication.cli.audit.archive_reader import archived_decisions
-from replication.cli.audit.archived_proposal import ArchivedProposal
-from replication.cli.audit.audit_sources import load_from_exports
+from replication.cli.audit.archives import warn
 from replication.cli.audit.verify import _verify_chain, _with_preceding
 from replication.errors import VerificationError
+from replication.history.archive_reader import archived_decisions
+from replication.history.archived_proposal import ArchivedProposal
+from replication.history.files import archives_in, expand, read_lines
+from replication.history.report_sources import load_from_exports
 from replication.node.rpc.proposal_responses import proposal_info
 from replication.node.storage.archives import archive_name
 from replication.node.storage.proofs import epoch_proofs
@@ -69,12 +70,12 @@ class History:
 
     def read(self, proposal_id: str) -> tuple[ProposalInfo, bytes] | None:
         archived = ArchivedProposal(proposal_id, EpochChain(self.builder.genesis))
-        is_found = archived.search(archives_in([self.directory], self.builder.genesis), with_receipts=True)
+        is_found = archived.search(archives_in([self.directory], self.builder.genesis, warn), warn, with_receipts=True)
         return (archived.info(), archived.certificate().encode()) if is_found else None
 
     def verify(self, *paths: Path) -> Any:
         genesis = self.builder.genesis
-        return _verify_chain(expand(paths or [self.directory], genesis), EpochChain(genesis))
+        return _verify_chain(expand(paths or [self.directory], genesis, warn), EpochChain(genesis))
 
 
 @pytest.fixture
@@ -155,7 +156,7 @@ def test_archive_readers_ask_for_an_upgrade_only_for_the_archives_of_a_newer_pro
     for read in (
         history.verify,
         lambda: history.read("prop-0004"),
-        lambda: load_from_exports(expand([tmp_path], genesis), EpochChain(genesis), 100),
+        lambda: load_from_exports(expand([tmp_path], genesis, warn), EpochChain(genesis), 100, warn),
     ):
         with pytest.raises(UpgradeNeededError):
             read()
@@ -164,7 +165,7 @@ def test_archive_readers_ask_for_an_upgrade_only_for_the_archives_of_a_newer_pro
     rewrite(old, lambda text: with_unknown_field(text, b"tally"))
     known = EpochChain(genesis)
     known.follow(epoch_proofs(builder.store, builder.epoch.number))
-    assert ArchivedProposal("prop-0001", known).search(expand([old, copy], genesis), with_receipts=False)
+    assert ArchivedProposal("prop-0001", known).search(expand([old, copy], genesis, warn), warn, with_receipts=False)
 
 
 def test_archive_with_the_tally_suffices_for_the_certificate_unless_it_is_forged(history: History) -> None:
@@ -186,7 +187,7 @@ def test_damaged_archive_is_named_and_another_copy_takes_its_place(
     assert {name: history.read(name) for name in history.served} == history.served
     assert damaged.name in capsys.readouterr().err
     genesis = history.builder.genesis
-    assert load_from_exports(expand([history.directory], genesis), EpochChain(genesis), 10_000).gap == 0
+    assert load_from_exports(expand([history.directory], genesis, warn), EpochChain(genesis), 10_000, warn).gap == 0
     with pytest.raises(VerificationError, match=damaged.name):
         history.verify()
 
@@ -202,15 +203,18 @@ def test_chain_with_overlapping_exports_verifies_until_an_archive_is_missing(his
     report = history.verify(rest, history.directory, files[1])
     assert history.verify(rest, joined, *files[3:]) == report
     assert (report.checkpoint, report.size) == (0, history.builder.store.state.size)
-    everything = load_from_exports(expand([rest, history.directory], genesis), EpochChain(genesis), 10_000)
+    everything = load_from_exports(expand([rest, history.directory], genesis, warn), EpochChain(genesis), 10_000, warn)
     assert (everything.gap, len(everything.data.proposals)) == (0, report.proposals)
 
     for path in files[1], history.files("m2")[1]:
         path.unlink()
     with pytest.raises(VerificationError, match=files[1].name.removeprefix("m1")):
         history.verify()
-    assert load_from_exports(expand([history.directory], genesis), EpochChain(genesis), 10_000).gap > 0
-    assert _with_preceding(expand([rest], genesis), archives_in([history.directory], genesis))[0].path == files[2]
+    assert load_from_exports(expand([history.directory], genesis, warn), EpochChain(genesis), 10_000, warn).gap > 0
+    assert (
+        _with_preceding(expand([rest], genesis, warn), archives_in([history.directory], genesis, warn))[0].path
+        == files[2]
+    )
 
 
 def test_finished_review_leaves_only_its_short_record() -> None:
@@ -268,14 +272,14 @@ def test_follow_decisions_reads_the_archives_and_reports_only_what_they_lack(
         for voter in "m1", "m2":
             history.files(voter)[lost].unlink()
     history.files("m1")[-1].write_bytes(b"damaged")
-    archives = archives_in([history.directory], genesis)
+    archives = archives_in([history.directory], genesis, warn)
 
     async def read_pages(*_: object) -> dict[str, EntryPage]:
         return dict.fromkeys(("m1", "m2", "m3"), EntryPage((), ends[-1], ends[-1]))
 
     async def follow() -> list[object]:
         def read(known: EpochChain, missing: range) -> Any:
-            return archived_decisions(archives, known, lambda: None, missing)
+            return archived_decisions(archives, known, lambda: None, missing, warn)
 
         items = decisions.follow_decisions(None, is_following=False, read_archive=read)  # type: ignore[arg-type]
         return [item if isinstance(item, range) else item.report async for item in items]

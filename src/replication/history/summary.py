@@ -18,35 +18,28 @@ from functools import cached_property
 from statistics import median_high
 from typing import Any, Final
 
+from replication._util.errors import MalformedError
 from replication._util.limits import parse_proposal_id
 from replication.consensus.analysis import BLOC_PROPOSALS, BLOC_THRESHOLD, AgreementCounts, find_blocs
 from replication.consensus.approval import GOVERNANCE
-from replication.consensus.holds import RELEASE, SELF_EXECUTING
+from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.errors import ResponseError
+from replication.history.entries import read_change
+from replication.protocol.errors import ChangeError
+from replication.protocol.ledger.state import FinishedProposal
 from replication.protocol.schema.approvers import Approval, DeviceSigned
 from replication.protocol.schema.audit_chain import ApprovedChange, CommittedBallot, Entry, Equivocation
 from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.blocks import NewView
 from replication.protocol.schema.commands import Receipt, Rejoin, Relay, revoked_grant
-from replication.protocol.schema.epochs import (
-    MAX_VOTERS,
-    Add,
-    AddExecutor,
-    Checkpoint,
-    Epoch,
-    Remove,
-    Replace,
-    UpdateRules,
-    Voter,
-)
+from replication.protocol.schema.epochs import MAX_VOTERS, Epoch, Join, apply_change
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tally import Tally, TallyCause
 from replication.protocol.schema.tool_calls.grants import GrantScope
-from replication.ui.text.describe import describe_change
-from replication.ui.text.entries import describe_equivocation, read_change
+from replication.protocol.verify.epochs import EpochChain
 
 PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
 """The states that a proposal can have in a report."""
@@ -172,20 +165,18 @@ class Event:
     Attributes:
         epoch: The epoch in which the event occurred, or the epoch that it started.
         actor: The new coordinator, the voter that requested the change, or the voter that equivocated.
-        description: A human-readable description of the event.
+        before: The voters and the voting rules before the event.
     """
 
-    sequence: int
-    time_ms: int
+    entry: Entry
     epoch: int
     actor: str
-    description: str
-    proposal_id: str = ""
+    before: Epoch
 
 
 def build_report_data(
     entries: Iterable[Entry],
-    genesis_epoch: Epoch,
+    known: EpochChain,
     start: int = 0,
     evidence: Mapping[str, dict[str, Any] | None] | None = None,
 ) -> ReportData:
@@ -194,14 +185,14 @@ def build_report_data(
     Args:
         entries: The audit entries in order. Before `start`, only entries of the `HISTORY_EVENT_TYPES` are needed, so
             that membership and equivocations are known from the beginning.
-        genesis_epoch: The first epoch of the cluster.
+        known: The verified epochs of the cluster.
         start: The sequence number of the first entry that the report covers.
         evidence: The evidence of the proposals, by proposal ID.
 
     Raises:
         ResponseError: An entry cannot be part of a valid audit log. A Byzantine node can return anything.
     """
-    data = ReportData(genesis_epoch, start)
+    data = ReportData(known, start)
     for entry in entries:
         data.apply(entry)
     for history in data.proposals:
@@ -212,23 +203,24 @@ def build_report_data(
 class ReportData:
     """The history of a cluster, computed from the audit entries numbered `first` to `size` - 1."""
 
-    def __init__(self, genesis_epoch: Epoch, start: int) -> None:
+    def __init__(self, known: EpochChain, start: int) -> None:
         self.first = start
-        self.rules = genesis_epoch.rules
-        self.membership: tuple[Voter, ...] = genesis_epoch.voters
+        self.epoch = known.genesis.epoch
+        """The voters, executors and voting rules after the last entry."""
         self.size = 0
         self.begin_ms = 0
         self.end_ms = 0
         self.view_changes: list[Event] = []
         self.changes: list[Event] = []
         self.equivocations: list[Event] = []
-        self._executors = {executor.id for executor in genesis_epoch.executors}
+        self._nonce = known.genesis.nonce
+        self._signed: dict[str, Proposal] = {}
+        """The signed proposals whose tally has not come yet, by ID."""
         self._proposals: dict[str, ProposalHistory] = {}
         self._terminated: dict[str, ProposalHistory] = {}
         """The terminate proposal that is in force, by target."""
-        self._voters = {voter: Participation(voter) for voter in genesis_epoch.ids}
+        self._voters = {voter: Participation(voter) for voter in self.epoch.ids}
         self._voted: set[tuple[str, str]] = set()
-        self._pending_voters: set[str] = set()
         self._counts = AgreementCounts()
 
     @property
@@ -285,6 +277,7 @@ class ReportData:
             self.first, self.begin_ms = entry.sequence, entry.time_ms
         match entry.data:
             case InclusionProof(item=Proposal() as proposal):
+                self._signed[entry.proposal_id] = proposal
                 self._proposals[entry.proposal_id] = ProposalHistory(
                     entry.proposal_id,
                     action=proposal.action,
@@ -311,13 +304,14 @@ class ReportData:
             case Signed(record=record) if revoked_grant(record) in self._proposals:
                 self._proposals[entry.proposal_id].revoked_by = entry.actor_id
             case Signed(record=NewView() as opened) as signed:
-                self.view_changes.append(_event(entry, opened.epoch, signed.signer, f"view {opened.view}"))
-            case Signed(record=Rejoin()) as signed:
-                self._apply_rejoin(entry, signed.signer)
+                self.view_changes.append(Event(entry, opened.epoch, signed.signer, self.epoch))
+            case Signed(record=Rejoin(incarnation=incarnation)) as signed:
+                self._apply_change(entry, Join(signed.signer, incarnation))
             case ApprovedChange() as change:
+                self._proposal(entry.proposal_id).is_applied = True
                 self._apply_change(entry, change)
-            case Equivocation(accused=accused) as evidence:
-                self.equivocations.append(_event(entry, len(self.changes), accused, describe_equivocation(evidence)))
+            case Equivocation(accused=accused):
+                self.equivocations.append(Event(entry, self.epoch.number, accused, self.epoch))
 
     def _proposal(self, proposal_id: str) -> ProposalHistory:
         return self._proposals.setdefault(proposal_id, ProposalHistory(proposal_id))
@@ -369,8 +363,10 @@ class ReportData:
             history.votes[voter_id] = value
             self._count_vote(voter_id, value, history)
         self._counts.record(history.votes)
-        if history.state == "approved":
-            history.is_applied = history.action in SELF_EXECUTING or history.action == GOVERNANCE
+        proposal = self._signed.pop(entry.proposal_id, None)
+        if proposal is not None and history.state == "approved":
+            # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.
+            history.is_applied = FinishedProposal.from_tally(proposal, "", 0, entry, tally).status == "executed"
             self._track_terminate(history)
 
     def _count_vote(self, voter_id: str, value: VoteValue, decided: ProposalHistory) -> None:
@@ -396,48 +392,22 @@ class ReportData:
 
     def _apply_receipt(self, entry: Entry, actor: str, receipt: Receipt) -> None:
         history = self._proposal(entry.proposal_id)
-        by_executor = actor in self._executors
+        by_executor = any(executor.id == actor for executor in self.epoch.executors)
         history.state = "approved"  # A receipt implies approval, even if the tally is before the report's range.
         history.receipts.append(
             ExecutionReport(actor, receipt.outcome, receipt.detail, receipt.executed_ms, by_executor)
         )
 
-    def _apply_rejoin(self, entry: Entry, actor: str) -> None:
-        """Record that a voter starts to vote. An added voter sends the same command as one that lost its database."""
-        is_new = actor in self._pending_voters
-        self._pending_voters.discard(actor)
-        self._voter(actor).is_voter = True
-        self._begin_epoch(entry, actor, f"{actor} {'joins' if is_new else 'rejoins with a new database'}")
-
-    def _apply_change(self, entry: Entry, entry_data: ApprovedChange) -> None:
-        self._proposal(entry.proposal_id).is_applied = True
-        change = read_change(entry_data)
-        if isinstance(change, Checkpoint):  # A checkpoint does not end the epoch.
-            return
-        self._begin_epoch(entry, entry.actor_id, describe_change(change, self.rules, self.membership).headline)
-        if isinstance(change, Add | Replace):
-            self.membership = (change.voter, *(current for current in self.membership if current.id != change.voter.id))
-        match change:
-            case UpdateRules(rules):
-                self.rules = rules
-            case Add(voter):
-                self._pending_voters.add(voter.id)
-            case AddExecutor(executor):
-                self._executors.add(executor.id)
-            case Remove(removed_id):
-                self._remove_participant(removed_id)
-            case Replace(old, voter):
-                self._remove_participant(old)
-                self._voter(voter.id).is_voter = True
-
-    def _remove_participant(self, removed_id: str) -> None:
-        self._executors.discard(removed_id)
-        self._pending_voters.discard(removed_id)
-        if removed_id in self._voters:
-            self._voters[removed_id].is_voter = False
-
-    def _begin_epoch(self, entry: Entry, actor: str, description: str) -> None:
-        self.changes.append(_event(entry, len(self.changes) + 1, actor, description))
+    def _apply_change(self, entry: Entry, change: ApprovedChange | Join) -> None:
+        before = self.epoch
+        try:
+            self.epoch = apply_change(before, change if isinstance(change, Join) else read_change(change), self._nonce)
+        except (ChangeError, MalformedError) as error:
+            raise ResponseError(f"audit entry {entry.sequence} has an invalid change: {error}") from error
+        if self.epoch is not before:  # A checkpoint does not end the epoch.
+            self.changes.append(Event(entry, self.epoch.number, entry.actor_id, before))
+            for voter in (*before.ids, *self.epoch.ids):
+                self._voter(voter).is_voter = voter in self.epoch
 
 
 def _parse_vote(entry: Entry, value: str) -> VoteValue:
@@ -445,7 +415,3 @@ def _parse_vote(entry: Entry, value: str) -> VoteValue:
         return VoteValue(value)
     except ValueError as error:
         raise ResponseError(f"audit entry {entry.sequence} has an invalid vote value: {value!r:.40}") from error
-
-
-def _event(entry: Entry, epoch: int, actor: str, description: str) -> Event:
-    return Event(entry.sequence, entry.time_ms, epoch, actor, description, entry.proposal_id)

@@ -12,25 +12,24 @@ it. The voters change over time, so the reader also follows the *epochs*, which 
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
+from typing import Final
 
 from msgspec import Raw
 
 from replication._util.limits import parse_proposal_id
-from replication.cli.audit.archive_files import naming, read_lines
-from replication.cli.common.output import note
 from replication.errors import VerificationError
+from replication.history.decisions import VerifiedDecision
+from replication.history.files import naming, read_lines
 from replication.node.storage.archives import Archive
 from replication.node.storage.audit_chain import merkle_path
 from replication.node.storage.proofs import certificate_of
 from replication.node.storage.store import Store
-from replication.protocol.ordering.safety_rules import SafetyState
-from replication.protocol.schema.audit_chain import AuditEventType, Entry
+from replication.protocol.schema.audit_chain import AuditEventType, Entry, event_marker, proposal_marker
 from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.blocks import Block, Header
 from replication.protocol.schema.evidence import SaltedDigest
@@ -39,7 +38,9 @@ from replication.protocol.verify.checkpoint import ExportedBlock, KeptBlock, Sta
 from replication.protocol.verify.epochs import EpochChain, EpochProof
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.export import Export, ExportChain
-from replication.ui.activity.decisions import VerifiedDecision
+
+_GOVERNANCE: Final = event_marker(AuditEventType.GOVERNANCE)
+_EQUIVOCATION: Final = event_marker(AuditEventType.EQUIVOCATION)
 
 
 class ArchiveReader:
@@ -57,13 +58,11 @@ class ArchiveReader:
         store: The database, which is in memory. The caller must close it.
     """
 
-    _wanted = b'"prop-'
+    _wanted = proposal_marker()
     """The bytes that every line with a wanted entry contains."""
 
     def __init__(self, known: EpochChain, confirm: Callable[[], None] = lambda: None) -> None:
-        connection = sqlite3.connect(":memory:", isolation_level=None)
-        Store.format(connection, known.genesis, SafetyState())
-        self.store = Store.attach(connection, known.genesis)
+        self.store = Store.in_memory(known.genesis)
         self._epochs = known.copy()
         self._confirm = cache(confirm)
         self._proposed_at: dict[str, int] = {}
@@ -89,12 +88,12 @@ class ArchiveReader:
     def _read_archive(self, path: Path) -> bool:
         """Collect the wanted entries from one archive, and return whether any line contains `_wanted`."""
         require(_header_of(path).cluster == self._epochs.genesis.cluster, "the archive is from another cluster")
-        # Parsing every line would take minutes for a large archive, so a search for bytes selects the lines first.
+        # Parsing every line costs many times more than reading it, so a search for markers selects the lines first.
         # Changes of the voters and proofs of a voter's misbehavior matter even if they do not name a proposal.
         is_mentioned = False
         for previous_line, line in pairwise(read_lines(path)):
             is_mentioned |= self._wanted in line
-            if self._wanted in line or b'"event_type":"governance"' in line or b'"event_type":"equivocation"' in line:
+            if self._wanted in line or _GOVERNANCE in line or _EQUIVOCATION in line:
                 record = parse_line(line)
                 if isinstance(record, EpochProof):
                     self._follow_epoch(record)
@@ -144,7 +143,7 @@ class ArchiveReader:
         opens_proposal = entry.event_type == AuditEventType.PROPOSE and entry.proposal_id not in self._proposed_at
         if opens_proposal:
             self._add_evidence(entry, header, block)
-        self.store.database.query("REPLACE INTO entries VALUES (?, ?, ?)", entry.sequence, entry.event_type, entry.line)
+        self.store.import_entry(entry)
         if opens_proposal:
             self._proposed_at[entry.proposal_id] = entry.sequence
         if isinstance(entry.data, Tally):
@@ -168,7 +167,11 @@ def _header_of(path: Path) -> Export:
 
 
 def archived_decisions(
-    archives: Sequence[Archive], known: EpochChain, confirm: Callable[[], None], missing: range
+    archives: Sequence[Archive],
+    known: EpochChain,
+    confirm: Callable[[], None],
+    missing: range,
+    warn: Callable[[str], None],
 ) -> tuple[range, list[VerifiedDecision]]:
     """Read the decisions of the oldest valid archive that has some of the missing audit entries.
 
@@ -177,6 +180,7 @@ def archived_decisions(
         known: The epochs that the caller has verified.
         confirm: See `ArchiveReader`.
         missing: The sequence numbers of the audit entries that the nodes no longer have.
+        warn: A function that is told why an archive cannot be used.
 
     Returns:
         The part of `missing` that the archive has, and the decisions in that part. If no archive has any of it, the
@@ -194,7 +198,7 @@ def archived_decisions(
                     with closing(reader.store):
                         return found, reader.decisions(archive.path, found)
         except (OSError, VerificationError) as error:
-            note(f"warning: {error}")
+            warn(str(error))
     return range(missing.stop, missing.stop), []
 
 

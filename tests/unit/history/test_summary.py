@@ -12,17 +12,19 @@ from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
 
 from replication.api.messages.audit import EntryInfo
-from replication.cli.audit.audit_summary import MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.consensus.analysis import BLOC_PROPOSALS
 from replication.consensus.model import VoteValue
 from replication.errors import ResponseError, VerificationError
+from replication.history.collector import ExportedEntries
+from replication.history.entries import read_entry
+from replication.history.summary import MAX_PARTICIPANTS, ReportData, build_report_data
 from replication.protocol.schema.audit_chain import AuditEventType, Entry
 from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
 from replication.protocol.schema.tally import CountedVote, Tally, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.text.entries import ExportedEntries, read_entry
-from replication.verify import verify_export
+from replication.ui.text.entries import describe_event
+from replication.verify import EpochChain, verify_export
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT
@@ -32,7 +34,7 @@ N = VoteValue.ABSTAIN
 def report_data_of(recorder: Recorder, last: int = 10_000) -> ReportData:
     entries = ExportedEntries(last)
     verify_export(entries.watch(recorder.builder.export()), recorder.genesis)
-    return build_report_data(entries.entries, recorder.genesis.epoch, entries.start, entries.evidence)
+    return build_report_data(entries.entries, EpochChain(recorder.genesis), entries.start, entries.evidence)
 
 
 def states(data: ReportData) -> dict[str, str]:
@@ -117,11 +119,11 @@ def test_report_data_lists_epoch_changes_view_changes_and_equivocations() -> Non
     recorder.change(UpdateRules(ClusterRules(max_active_proposals=50)))
     recorder.start_view(2)
     data = report_data_of(recorder)
-    assert [(item.actor, item.description) for item in data.equivocations] == [
+    assert [(item.actor, describe_event(item)) for item in data.equivocations] == [
         ("node-2", "signed a prepare for two blocks at height 7 in view 1"),
         ("node-4", "voted approve and reject"),
     ]
-    assert [(change.epoch, change.description) for change in data.changes] == [
+    assert [(change.epoch, describe_event(change)) for change in data.changes] == [
         (1, "replace node-2 with node-6: a new key, address f:1"),
         (2, "add node-5 at e:1"),
         (3, "node-5 joins"),
@@ -129,8 +131,8 @@ def test_report_data_lists_epoch_changes_view_changes_and_equivocations() -> Non
         (5, "node-3 rejoins with a new database"),
         (6, "change the rules: default_window_ms from 0 to 3600000 (2 settings differ)"),
     ]
-    assert [change.proposal_id != "" for change in data.changes] == [True, True, False, True, False, True]
-    assert [(turn.epoch, turn.description, turn.actor) for turn in data.view_changes] == [(6, "view 2", "node-3")]
+    assert [change.entry.proposal_id != "" for change in data.changes] == [True, True, False, True, False, True]
+    assert [(turn.epoch, describe_event(turn), turn.actor) for turn in data.view_changes] == [(6, "view 2", "node-3")]
     assert {voter.id for voter in data.voters if voter.is_voter} == {"node-1", "node-3", "node-5", "node-6"}
     assert data.unconfirmed == (), "governance changes need no receipt"
     # Four changes were decided. A voter is eligible only for decisions made while it was in the cluster.
@@ -148,7 +150,7 @@ def test_report_data_does_not_count_executors_as_voters() -> None:
     recorder.report(second, "fence-1")
     data = report_data_of(recorder)
     assert [voter.id for voter in data.voters] == list(recorder.ids)
-    assert [change.description for change in data.changes] == ["add executor fence-1"]
+    assert [describe_event(change) for change in data.changes] == ["add executor fence-1"]
     assert [proposal.receipts[0].by_executor for proposal in data.proposals[:2]] == [False, True]
 
 
@@ -165,7 +167,7 @@ def test_report_and_database_agree_on_pending_executions() -> None:
 
 
 def test_report_data_of_empty_audit_log_is_empty() -> None:
-    data = build_report_data([], make_genesis().epoch)
+    data = build_report_data([], EpochChain(make_genesis()))
     assert (data.proposals, data.size, data.median_ms) == ((), 0, None)
 
 
@@ -191,10 +193,10 @@ def test_report_data_rejects_invalid_vote_values_and_too_many_voters() -> None:
         return Entry(2, AuditEventType.TALLY, "prop-0001", "cluster", Tally(*facts, votes=cast), 1, "")
 
     with pytest.raises(ResponseError, match="invalid vote value: 'asked'"):
-        build_report_data([counted({"node-1": "asked"})], make_genesis().epoch)
+        build_report_data([counted({"node-1": "asked"})], EpochChain(make_genesis()))
     with pytest.raises(ResponseError, match="more than"):
         build_report_data(
-            [counted({f"m{number}": "approve" for number in range(MAX_PARTICIPANTS + 1)})], make_genesis().epoch
+            [counted({f"m{number}": "approve" for number in range(MAX_PARTICIPANTS + 1)})], EpochChain(make_genesis())
         )
 
 
@@ -223,7 +225,9 @@ def test_report_data_has_a_grant_with_its_revocation() -> None:
     builder = LedgerBuilder()
     grant = builder.granted()
     builder.block(builder.sign("m2", Revoke, proposal_id=grant))
-    [history] = build_report_data(builder.entries(), builder.epoch, 0, {grant: {"value": "ann"}}).proposals
+    [history] = build_report_data(
+        builder.entries(), EpochChain(builder.genesis), 0, {grant: {"value": "ann"}}
+    ).proposals
     assert (history.evidence, history.grant and history.grant.tool, history.revoked_by) == (
         {"value": "ann"},
         "pay",

@@ -23,16 +23,16 @@ from replication.admin.doctor.health import assess
 from replication.api.client import AsyncClient
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.voting import UnmetCondition
-from replication.cli.audit.archive_files import naming, read_lines
-from replication.cli.audit.audit_summary import ReportData, build_report_data
-from replication.cli.common.output import note
 from replication.errors import NotFoundError, VerificationError
+from replication.history.collector import HISTORY_EVENT_TYPES, ExportedEntries
+from replication.history.entries import read_entry
+from replication.history.files import naming, read_lines
+from replication.history.summary import ReportData, build_report_data
 from replication.node.storage.archives import Archive
 from replication.protocol.schema.audit_chain import AuditEventType
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.export import ExportReport, verify_export
-from replication.ui.text.entries import HISTORY_EVENT_TYPES, ExportedEntries, read_entry
 
 DEFAULT_ENTRIES: Final = 20_000
 """The number of recent audit entries that a report covers by default."""
@@ -82,6 +82,7 @@ async def load_from_cluster(
     last: int,
     archives: Sequence[Archive],
     confirm: Callable[[EpochChain], None],
+    warn: Callable[[str], None],
 ) -> ReportInput:
     """Build the input of a report from the unverified audit log of the first node that responds.
 
@@ -92,6 +93,7 @@ async def load_from_cluster(
         archives: The archives that supply the entries which the node no longer has.
         confirm: A blocking function that proves archived blocks from a time when the cluster was so small that today's
             faulty voters could have forged their signatures. It is called only if the archives are needed.
+        warn: A function that is told why an archive cannot be used.
 
     Raises:
         ResponseError: The node returned invalid entries.
@@ -115,8 +117,8 @@ async def load_from_cluster(
     collected.add(map(read_entry, entries), evidence)
     if archives and _gap(collected, head.audit_size):
         await asyncio.to_thread(confirm, client.epoch_chain().copy())
-    _add_exports(collected, archives, client.epoch_chain(), last, head.audit_size)
-    data = build_report_data(collected.entries, genesis.epoch, start, collected.evidence)
+    _add_exports(collected, archives, client.epoch_chain(), last, head.audit_size, warn)
+    data = build_report_data(collected.entries, client.epoch_chain(), start, collected.evidence)
     missing = {}
     for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
         with suppress(NotFoundError):  # Its tally is in a gap.
@@ -138,7 +140,9 @@ async def load_from_cluster(
     )
 
 
-def load_from_exports(exports: Sequence[Archive], known: EpochChain, last: int) -> ReportInput:
+def load_from_exports(
+    exports: Sequence[Archive], known: EpochChain, last: int, warn: Callable[[str], None]
+) -> ReportInput:
     """Build the input of a report from the `last` entries of sorted exports, and verify the exports that it uses.
 
     Raises:
@@ -147,7 +151,7 @@ def load_from_exports(exports: Sequence[Archive], known: EpochChain, last: int) 
     genesis = known.genesis
     *older, newest = sorted(exports, key=lambda export: export.last)
     entries, verified = _read_export(newest.path, known, last)
-    _add_exports(entries, older, known, last, verified.size)
+    _add_exports(entries, older, known, last, verified.size, warn)
     return ReportInput(
         name=genesis.name,
         cluster_id=verified.cluster,
@@ -157,7 +161,7 @@ def load_from_exports(exports: Sequence[Archive], known: EpochChain, last: int) 
             "tally and commit was verified against the genesis file. A truncated export would also pass "
             "verification, so compare its head hash with the head hashes of several nodes."
         ),
-        data=build_report_data(entries.entries, genesis.epoch, entries.start, entries.evidence),
+        data=build_report_data(entries.entries, known, entries.start, entries.evidence),
         head=verified.head,
         gap=_gap(entries, verified.size),
     )
@@ -169,7 +173,14 @@ def _read_export(path: Path, known: EpochChain, last: int) -> tuple[ExportedEntr
         return entries, verify_export(entries.watch(read_lines(path)), known.genesis, known)
 
 
-def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], known: EpochChain, last: int, size: int) -> None:
+def _add_exports(
+    entries: ExportedEntries,
+    exports: Sequence[Archive],
+    known: EpochChain,
+    last: int,
+    size: int,
+    warn: Callable[[str], None],
+) -> None:
     """Fill the gaps below `size` from the newest exports. Another copy takes the place of a damaged file."""
     finished = set[tuple[int, int]]()  # The ranges of blocks of which one copy has been read.
     for export in sorted(exports, key=lambda export: export.last, reverse=True):
@@ -178,7 +189,7 @@ def _add_exports(entries: ExportedEntries, exports: Sequence[Archive], known: Ep
         try:
             found, verified = _read_export(export.path, known, last)
         except (OSError, VerificationError) as error:
-            note(f"warning: {error}")
+            warn(str(error))
             continue
         if verified.size <= entries.start:
             return

@@ -16,17 +16,14 @@ import gzip
 import os
 import sys
 import zlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from io import BufferedReader
 from pathlib import Path
-from typing import Annotated, Final
-
-import typer
+from typing import Final
 
 from replication._util.codec import normalize_text_file
 from replication._util.limits import MAX_LINE_BYTES
-from replication.cli.common.output import note
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
 from replication.protocol.errors import OutgrownError
@@ -38,16 +35,6 @@ from replication.protocol.verify.genesis_file import load_genesis
 
 INSTALLED_NODES: Final = Path("/var/lib/acp")
 """The directory that contains the node directories under systemd, and in a container."""
-
-ArchivesOption = Annotated[
-    list[Path] | None,
-    typer.Option(
-        metavar="DIR",
-        exists=True,
-        file_okay=False,
-        help="Directory with archives. Can be repeated. Default: the archives of the nodes on this host.",
-    ),
-]
 
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
@@ -82,7 +69,7 @@ def naming(path: Path) -> Iterator[None]:
         raise VerificationError(f"{path}: {error}{advice}") from error
 
 
-def archives_in(directories: Iterable[Path], genesis: Genesis) -> list[Archive]:
+def archives_in(directories: Iterable[Path], genesis: Genesis, warn: Callable[[str], None]) -> list[Archive]:
     """Return the archives in archive directories, node directories and cluster directories, oldest first.
 
     Nodes of other clusters are left out. A directory that cannot be listed causes a warning.
@@ -105,25 +92,16 @@ def archives_in(directories: Iterable[Path], genesis: Genesis) -> list[Archive]:
         try:
             archives.update(list_archives(place.resolve()))
         except OSError as error:
-            note(f"warning: Cannot look for archives in {place}: {error.strerror}. Run the command as its owner.")
+            warn(f"Cannot look for archives in {place}: {error.strerror}. Run the command as its owner.")
     return sorted(archives)
 
 
-def local_archives(genesis: Genesis, *selected: Path | None) -> list[Archive]:
+def local_archives(genesis: Genesis, *selected: Path | None, warn: Callable[[str], None]) -> list[Archive]:
     """Return the archives of a cluster's nodes on this host. `selected` has the values of --dir and --node-dir."""
     installed = INSTALLED_NODES if os.access(INSTALLED_NODES, os.R_OK) else None
     return archives_in(
-        (Path(place) for place in (*selected, os.environ.get("ACP_NODE_DIR"), installed) if place), genesis
+        (Path(place) for place in (*selected, os.environ.get("ACP_NODE_DIR"), installed) if place), genesis, warn
     )
-
-
-def warn_of_sole_voter(known: EpochChain) -> None:
-    """Warn if the verifier knows only one voter, whose key can then forge anything."""
-    if known.latest.n == 1:
-        note(
-            "warning: As far as this command knows, the cluster has one voter, whose key alone can forge any proof. If "
-            "the cluster has grown, put a current epochs.json beside the genesis file."
-        )
 
 
 def confirm_early_blocks(known: EpochChain, archives: Sequence[Archive], export: Iterable[str] = ()) -> None:
@@ -147,7 +125,7 @@ def confirm_early_blocks(known: EpochChain, archives: Sequence[Archive], export:
             verify_export(lines, known.genesis, known.copy())
 
 
-def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:
+def expand(paths: Sequence[Path], genesis: Genesis, warn: Callable[[str], None]) -> list[Archive]:
     """Return the given exports and the archives in the given directories, in the order in which they form a chain.
 
     Raises:
@@ -157,7 +135,7 @@ def expand(paths: Sequence[Path], genesis: Genesis) -> list[Archive]:
     archives = set[Archive]()
     for path in paths:
         if path.is_dir():
-            if not (found := archives_in([path], genesis)):
+            if not (found := archives_in([path], genesis, warn)):
                 raise CallerError(f"{path} contains no archives. Specify the directory with the .jsonl.gz files.")
             archives.update(found)
         elif path.is_file():

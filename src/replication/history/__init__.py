@@ -1,0 +1,11 @@
+"""Reads audit logs and archives, and says what they mean, for the commands and the console.
+
+The ledger decides what an entry does, so this package uses the ledger's functions wherever they need no ledger state,
+and a property test compares the two. Nothing here prints: a function that can skip a file takes a `warn` function.
+
+* `summary`: what became of each proposal, and how each voter took part.
+* `report_sources`, `collector`: gather the entries for a summary from a node, exports and archives.
+* `archived_proposal`, `archive_reader`: read verified proposals and decisions from archives.
+* `files`: finds exports and archives, and reads their lines.
+* `entries`, `decisions`: parse one audit entry, and one decision certificate.
+"""
