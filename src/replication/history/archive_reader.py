@@ -88,7 +88,7 @@ class ArchiveReader:
     def _read_archive(self, path: Path) -> bool:
         """Collect the wanted entries from one archive, and return whether any line contains `_wanted`."""
         require(_header_of(path).cluster == self._epochs.genesis.cluster, "the archive is from another cluster")
-        # Parsing every line costs many times more than reading it, so a search for markers selects the lines first.
+        # Parsing every line costs several times as much as reading it, so a search for markers selects the lines first.
         # Changes of the voters and proofs of a voter's misbehavior matter even if they do not name a proposal.
         is_mentioned = False
         for previous_line, line in pairwise(read_lines(path)):

@@ -16,15 +16,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.limits import MAX_PAGE_SIZE, parse_proposal_id
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import DoctorFinding, Observations, diagnose
 from replication.admin.doctor.health import assess
 from replication.api.client import AsyncClient
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.voting import UnmetCondition
+from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import NotFoundError, VerificationError
-from replication.history.collector import HISTORY_EVENT_TYPES, ExportedEntries
+from replication.history.collector import DECISION_EVENT_TYPES, HISTORY_EVENT_TYPES, CollectedEntries
 from replication.history.entries import read_entry
 from replication.history.files import naming, read_lines
 from replication.history.summary import ReportData, build_report_data
@@ -106,22 +107,18 @@ async def load_from_cluster(
         epoch = await client.epoch(node=node)
     finally:  # A later epoch proof of a newer protocol may not parse.
         client.epoch_chain().require_supported()
-    start = max(0, head.audit_size - last)
-    entries = []
-    for event_type in HISTORY_EVENT_TYPES:  # Earlier entries still say who the voters are, and which have equivocated.
-        entries += await _read_entries(client, node, range(start), event_type, MAX_HISTORY_ENTRIES)
-    entries += await _read_entries(client, node, range(start, head.audit_size), "", last)
-    collected = ExportedEntries(last)
-    collected.start = start
-    evidence = {entry.proposal_id: entry.evidence for entry in entries if entry.event_type == AuditEventType.PROPOSE}
-    collected.add(map(read_entry, entries), evidence)
+    collected = await _collect(client, node, last, head.audit_size)
     if archives and _gap(collected, head.audit_size):
         await asyncio.to_thread(confirm, client.epoch_chain().copy())
     _add_exports(collected, archives, client.epoch_chain(), last, head.audit_size, warn)
-    data = build_report_data(collected.entries, client.epoch_chain(), start, collected.evidence)
+    if archives and _gap(collected, head.audit_size):
+        collected.still_open = {proposal.id async for proposal in client.list_proposals("open", node=node)}
+        collected.still_due = await _due(client, node)
+    data = build_report_data(collected, genesis)
+    await _ask_about_archived_proposals(client, node, data)
     missing = {}
     for name in [proposal.id for proposal in data.proposals if proposal.state == "open"][-MAX_OPEN:]:
-        with suppress(NotFoundError):  # Its tally is in a gap.
+        with suppress(NotFoundError):  # It has been decided and archived meanwhile.
             missing[name] = (await client.get_proposal(name, node=node)).missing
     return ReportInput(
         name=genesis.name,
@@ -151,6 +148,9 @@ def load_from_exports(
     genesis = known.genesis
     *older, newest = sorted(exports, key=lambda export: export.last)
     entries, verified = _read_export(newest.path, known, last)
+    # A checkpoint keeps every proposal that is open or awaits execution, with its tally and its receipts.
+    kept = {entry.proposal_id for entry in entries.entries if entry.event_type == AuditEventType.PROPOSE}
+    entries.still_open = entries.still_due = kept
     _add_exports(entries, older, known, last, verified.size, warn)
     return ReportInput(
         name=genesis.name,
@@ -161,20 +161,20 @@ def load_from_exports(
             "tally and commit was verified against the genesis file. A truncated export would also pass "
             "verification, so compare its head hash with the head hashes of several nodes."
         ),
-        data=build_report_data(entries.entries, known, entries.start, entries.evidence),
+        data=build_report_data(entries, genesis),
         head=verified.head,
         gap=_gap(entries, verified.size),
     )
 
 
-def _read_export(path: Path, known: EpochChain, last: int) -> tuple[ExportedEntries, ExportReport]:
-    entries = ExportedEntries(last)
+def _read_export(path: Path, known: EpochChain, last: int) -> tuple[CollectedEntries, ExportReport]:
+    entries = CollectedEntries(last)
     with naming(path):
         return entries, verify_export(entries.watch(read_lines(path)), known.genesis, known)
 
 
 def _add_exports(
-    entries: ExportedEntries,
+    entries: CollectedEntries,
     exports: Sequence[Archive],
     known: EpochChain,
     last: int,
@@ -195,11 +195,51 @@ def _add_exports(
             return
         finished.add((export.first, export.last))
         entries.add((entry for entry in found.entries if entry.sequence < size), found.evidence)
+        entries.epoch_numbers |= found.epoch_numbers
 
 
-def _gap(entries: ExportedEntries, size: int) -> int:
+def _gap(entries: CollectedEntries, size: int) -> int:
     """Return how many entries of the report's range, which ends before `size`, have not been collected."""
     return size - entries.start - sum(entry.sequence >= entries.start for entry in entries.entries)
+
+
+async def _collect(client: AsyncClient, node: str, last: int, size: int) -> CollectedEntries:
+    """Read a node's `last` entries below `size`, and the earlier ones that explain them."""
+    collected = CollectedEntries(last)
+    start = collected.start = max(0, size - last)
+    recent = await _read_entries(client, node, range(start, size), "", last)
+    evidence = {entry.proposal_id: entry.evidence for entry in recent if entry.event_type == AuditEventType.PROPOSE}
+    collected.add(map(read_entry, recent), evidence)
+    # A node serves archived entries of these types only if it is asked for the type, so their range is the whole log.
+    wanted = dict.fromkeys(HISTORY_EVENT_TYPES, range(size))
+    tallies = (entry for entry in recent if entry.event_type == AuditEventType.TALLY)
+    approved = {entry.proposal_id for entry in tallies if entry.data.get("decision") == Decision.APPROVED}
+    if start and (earlier := approved - evidence.keys()):
+        with suppress(NotFoundError):  # The proposal is archived.
+            oldest = await client.get_proposal(min(earlier, key=parse_proposal_id), node=node)
+            wanted |= dict.fromkeys(DECISION_EVENT_TYPES, range(oldest.entry, start))
+    for event_type, sequences in wanted.items():
+        found = await _read_entries(client, node, sequences, event_type, MAX_HISTORY_ENTRIES)
+        collected.add(map(read_entry, found), {})
+    collected.epoch_numbers = {proof.entry.sequence: proof.commit.record.epoch for proof in client.epoch_chain().proofs}
+    return collected
+
+
+async def _ask_about_archived_proposals(client: AsyncClient, node: str, data: ReportData) -> None:
+    """Complete the approved proposals that were made before the node's checkpoint, whose entries it does not serve."""
+    unknown = [item for item in data.proposals if item.state == "approved" and item.decided_ms and not item.action]
+    due = await _due(client, node) if unknown else set()
+    for history in unknown:
+        with suppress(NotFoundError):  # Its tally has been archived meanwhile.
+            info = await client.get_proposal(history.id, node=node)
+            history.action, history.target, history.proposer = info.action, info.target, info.proposer_id
+            is_executed = info.status == ProposalStatus.EXECUTED
+            history.is_applied |= is_executed and all(receipt.outcome != "succeeded" for receipt in info.receipts)
+            history.is_superseded = info.action == "terminate" and not is_executed and history.id not in due
+
+
+async def _due(client: AsyncClient, node: str) -> set[str]:
+    return {proposal.id async for proposal in client.list_proposals(unconfirmed=True, node=node)}
 
 
 async def _read_entries(
@@ -209,7 +249,8 @@ async def _read_entries(
     entries: list[EntryInfo] = []
     start = sequences.start
     while start < sequences.stop and len(entries) < limit:
-        page = await client.audit_entries(start, MAX_PAGE_SIZE, event_type=event_type, node=node)
+        page_size = min(MAX_PAGE_SIZE, sequences.stop - start)
+        page = await client.audit_entries(start, page_size, event_type=event_type, node=node)
         wanted = [entry for entry in page.items if entry.sequence in sequences][: limit - len(entries)]
         if not wanted:
             break

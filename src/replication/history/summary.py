@@ -7,12 +7,15 @@ prove that a voter has signed two conflicting statements.
 The entries come either from one node of a running cluster or from a verified export, and both sources give the same
 result. A report may cover only the newest entries. A proposal from before that range then appears without the details
 that are in older entries.
+
+The entries can also have *holes*, because a checkpoint keeps only some entries and an archive may be missing. What
+ended a proposal may be in a hole, so silence after a hole shows neither that it is open nor that it awaits execution.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import median_high
@@ -21,25 +24,26 @@ from typing import Any, Final
 from replication._util.errors import MalformedError
 from replication._util.limits import parse_proposal_id
 from replication.consensus.analysis import BLOC_PROPOSALS, BLOC_THRESHOLD, AgreementCounts, find_blocs
-from replication.consensus.approval import GOVERNANCE
+from replication.consensus.approval import APPROVER, GOVERNANCE
 from replication.consensus.holds import RELEASE
-from replication.consensus.model import VoteValue
+from replication.consensus.model import Decision, VoteValue
 from replication.errors import ResponseError
+from replication.history.collector import CollectedEntries
 from replication.history.entries import read_change
 from replication.protocol.errors import ChangeError
 from replication.protocol.ledger.state import FinishedProposal
-from replication.protocol.schema.approvers import Approval, DeviceSigned
+from replication.protocol.schema.approvers import Approval, DeviceSigned, EnrollApprover, RemoveDevice, approver_change
 from replication.protocol.schema.audit_chain import ApprovedChange, CommittedBallot, Entry, Equivocation
 from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.blocks import NewView
 from replication.protocol.schema.commands import Receipt, Rejoin, Relay, revoked_grant
 from replication.protocol.schema.epochs import MAX_VOTERS, Epoch, Join, apply_change
+from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tally import Tally, TallyCause
 from replication.protocol.schema.tool_calls.grants import GrantScope
-from replication.protocol.verify.epochs import EpochChain
 
 PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
 """The states that a proposal can have in a report."""
@@ -106,10 +110,22 @@ class ProposalHistory:
     is_superseded: bool = False
     sequence: int = -1
 
+    def describe(self, proposal: Proposal) -> None:
+        """Record what the signed proposal asks for."""
+        self.action, self.target, self.seen = proposal.action, proposal.target, proposal.seen
+        self.proposer, self.requested_by = proposal.proposer, proposal.requested_by
+        self.restriction, self.grant = proposal.restriction, proposal.grant
+
+    def cancel_vote(self, name: str) -> None:
+        """Forget the vote of a voter or "@approver" whose key the cluster has dropped."""
+        for by_name in self.votes, self.approvals, self.reasons, self.votes_requested_by:
+            by_name.pop(name, None)
+
     @property
     def duration_ms(self) -> int | None:
         """The time between the proposal's block and the block of its tally, or None if either is unknown."""
-        if self.proposed_ms is None or self.decided_ms is None:
+        # A clock repair sets the time back, so the times on its two sides cannot be compared.
+        if self.proposed_ms is None or self.decided_ms is None or self.cause == TallyCause.CLOCK_REPAIR:
             return None
         return self.decided_ms - self.proposed_ms
 
@@ -123,8 +139,11 @@ class ProposalHistory:
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether the proposal was approved and still needs a successful receipt. Governance changes never do."""
-        is_due = self.state == "approved" and self.decided_ms is not None and self.action != GOVERNANCE
+        """Whether the proposal was approved and still needs a successful receipt. Governance changes never do.
+
+        The result is False if the action is unknown, because most actions need no receipt.
+        """
+        is_due = self.state == "approved" and self.decided_ms is not None and self.action not in ("", GOVERNANCE)
         return is_due and not self.is_superseded and not self.is_confirmed
 
 
@@ -174,38 +193,27 @@ class Event:
     before: Epoch
 
 
-def build_report_data(
-    entries: Iterable[Entry],
-    known: EpochChain,
-    start: int = 0,
-    evidence: Mapping[str, dict[str, Any] | None] | None = None,
-) -> ReportData:
+def build_report_data(collected: CollectedEntries, genesis: Genesis) -> ReportData:
     """Compute the data of a report from audit entries.
-
-    Args:
-        entries: The audit entries in order. Before `start`, only entries of the `HISTORY_EVENT_TYPES` are needed, so
-            that membership and equivocations are known from the beginning.
-        known: The verified epochs of the cluster.
-        start: The sequence number of the first entry that the report covers.
-        evidence: The evidence of the proposals, by proposal ID.
 
     Raises:
         ResponseError: An entry cannot be part of a valid audit log. A Byzantine node can return anything.
     """
-    data = ReportData(known, start)
-    for entry in entries:
+    data = ReportData(genesis, collected)
+    for entry in collected.entries:
         data.apply(entry)
     for history in data.proposals:
-        history.evidence = (evidence or {}).get(history.id, {})
+        if history.proposed_ms is not None:
+            history.evidence = collected.evidence.get(history.id, {})
     return data
 
 
 class ReportData:
     """The history of a cluster, computed from the audit entries numbered `first` to `size` - 1."""
 
-    def __init__(self, known: EpochChain, start: int) -> None:
-        self.first = start
-        self.epoch = known.genesis.epoch
+    def __init__(self, genesis: Genesis, collected: CollectedEntries) -> None:
+        self.first = collected.start
+        self.epoch = genesis.epoch
         """The voters, executors and voting rules after the last entry."""
         self.size = 0
         self.begin_ms = 0
@@ -213,10 +221,20 @@ class ReportData:
         self.view_changes: list[Event] = []
         self.changes: list[Event] = []
         self.equivocations: list[Event] = []
-        self._nonce = known.genesis.nonce
+        self._nonce = genesis.nonce
+        self._collected = collected
+        self._number = 0
+        """The number of the current epoch. Counting the changes is not enough, because a checkpoint keeps no rejoin."""
+        self._mentioned: set[str] = set()
+        """The IDs of the proposals that have an entry after the last hole."""
+        self._faulty: set[str] = set()
+        self._approval_keys: dict[tuple[str, str], bytes] = {}
+        """The device key that signed each approval, by proposal ID and "@name"."""
         self._signed: dict[str, Proposal] = {}
         """The signed proposals whose tally has not come yet, by ID."""
         self._proposals: dict[str, ProposalHistory] = {}
+        self._open: dict[str, ProposalHistory] = {}
+        """The open proposals, and those that have ended since `_open_proposals` was last called."""
         self._terminated: dict[str, ProposalHistory] = {}
         """The terminate proposal that is in force, by target."""
         self._voters = {voter: Participation(voter) for voter in self.epoch.ids}
@@ -225,8 +243,8 @@ class ReportData:
 
     @property
     def proposals(self) -> tuple[ProposalHistory, ...]:
-        """The history of every proposal in the report."""
-        return tuple(self._proposals.values())
+        """The history of every proposal in the report, except those whose outcome may be in a hole."""
+        return tuple(item for item in self._proposals.values() if item.state != "open" or self._is_current(item))
 
     @property
     def voters(self) -> tuple[Participation, ...]:
@@ -260,7 +278,7 @@ class ReportData:
     @property
     def unconfirmed(self) -> tuple[ProposalHistory, ...]:
         """The approved proposals that have no successful receipt."""
-        return tuple(history for history in self.proposals if history.is_unconfirmed)
+        return tuple(history for history in self.proposals if history.is_unconfirmed and self._is_current(history))
 
     @property
     def median_ms(self) -> int | None:
@@ -270,51 +288,72 @@ class ReportData:
 
     def apply(self, entry: Entry) -> None:
         """Update the report data with the next audit entry."""
+        if entry.sequence != self.size:
+            self._mentioned.clear()
         self.size = entry.sequence + 1
         self.end_ms = entry.time_ms
         if entry.sequence >= self.first and not self.begin_ms:
             # The entries at the requested start may be archived.
             self.first, self.begin_ms = entry.sequence, entry.time_ms
+        self._number = self._collected.epoch_numbers.get(entry.sequence, self._number)
+        is_covered = entry.sequence >= self.first
         match entry.data:
             case InclusionProof(item=Proposal() as proposal):
                 self._signed[entry.proposal_id] = proposal
-                self._proposals[entry.proposal_id] = ProposalHistory(
-                    entry.proposal_id,
-                    action=proposal.action,
-                    target=proposal.target,
-                    proposer=proposal.proposer,
-                    seen=proposal.seen,
-                    restriction=proposal.restriction,
-                    grant=proposal.grant,
-                    requested_by=proposal.requested_by,
-                    proposed_ms=entry.time_ms,
-                    sequence=entry.sequence,
-                )
+                if is_covered:
+                    history = self._proposal(entry.proposal_id)
+                    history.describe(proposal)
+                    history.proposed_ms, history.sequence = entry.time_ms, entry.sequence
             case CommittedBallot() as cast:
                 self._apply_votes(entry, cast)
             case Tally() as tally:
-                self._apply_tally(entry, tally)
+                # An earlier decision is not listed, but a terminate among them can supersede one that is.
+                history = self._apply_tally(entry, tally) if is_covered else ProposalHistory(entry.proposal_id)
+                if (signed_proposal := self._signed.pop(history.id, None)) and tally.decision == Decision.APPROVED:
+                    self._apply_approval(history, signed_proposal, entry, tally)
             case Signed(record=Receipt() as receipt) as signed:
                 self._apply_receipt(entry, signed.signer, receipt)
-            case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval))):
+            case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval, key=key))):
                 history = self._proposal(entry.proposal_id)
-                approver = f"@{approval.approver}"
+                approver = APPROVER + approval.approver
                 history.approvals[approver] = approval.value
                 history.reasons[approver] = approval.reason
+                self._approval_keys[history.id, approver] = key
+            case Signed(record=Relay(statement=DeviceSigned(record=RemoveDevice() as removal))):
+                self._cancel_approvals(removal.approver, lambda key: key == removal.key)
             case Signed(record=record) if revoked_grant(record) in self._proposals:
                 self._proposals[entry.proposal_id].revoked_by = entry.actor_id
             case Signed(record=NewView() as opened) as signed:
                 self.view_changes.append(Event(entry, opened.epoch, signed.signer, self.epoch))
-            case Signed(record=Rejoin(incarnation=incarnation)) as signed:
-                self._apply_change(entry, Join(signed.signer, incarnation))
+            case Signed(record=Rejoin() as rejoin) as signed:
+                self._number = rejoin.epoch
+                self._apply_change(entry, Join(signed.signer, rejoin.incarnation))
             case ApprovedChange() as change:
-                self._proposal(entry.proposal_id).is_applied = True
+                if is_covered:  # The change implies approval, even if the tally is before the report's range.
+                    history = self._proposal(entry.proposal_id)
+                    history.state, history.is_applied = "approved", True
                 self._apply_change(entry, change)
             case Equivocation(accused=accused):
-                self.equivocations.append(Event(entry, self.epoch.number, accused, self.epoch))
+                self.equivocations.append(Event(entry, self._number, accused, self.epoch))
+                self._faulty.add(accused)
+                for history in self._open_proposals():
+                    if accused in history.votes:
+                        history.votes[accused] = VoteValue.ABSTAIN
 
     def _proposal(self, proposal_id: str) -> ProposalHistory:
-        return self._proposals.setdefault(proposal_id, ProposalHistory(proposal_id))
+        self._mentioned.add(proposal_id)
+        if proposal_id not in self._proposals:
+            self._proposals[proposal_id] = self._open[proposal_id] = ProposalHistory(proposal_id)
+        return self._proposals[proposal_id]
+
+    def _open_proposals(self) -> Iterable[ProposalHistory]:
+        self._open = {name: history for name, history in self._open.items() if history.state == "open"}
+        return self._open.values()
+
+    def _is_current(self, history: ProposalHistory) -> bool:
+        """Return whether no hole can hide what has become of a proposal."""
+        vouched = self._collected.still_open if history.state == "open" else self._collected.still_due
+        return history.id in self._mentioned or history.id in vouched
 
     def _voter(self, voter: str) -> Participation:
         if voter not in self._voters and len(self._voters) >= MAX_PARTICIPANTS:
@@ -325,15 +364,18 @@ class ReportData:
 
     def _apply_votes(self, entry: Entry, cast: CommittedBallot) -> None:
         voter = cast.ballot.signer
+        self._number = cast.ballot.statement.record.epoch
         for vote, proposal_id in zip(cast.ballot.votes, cast.proposals, strict=False):
             if not proposal_id:
                 continue
-            history = self._proposal(proposal_id)
+            history = self._proposals.get(proposal_id) if vote.late else self._proposal(proposal_id)
+            if history is None or (vote.late and history.decided_ms is None):
+                continue  # The report does not cover the decision to which this late vote belongs.
             value = _parse_vote(entry, vote.value)
             if vote.late:
                 self._counts.record_late(voter, value, history.votes)
                 self._count_vote(voter, value, history)
-            history.votes[voter] = value
+            history.votes[voter] = VoteValue.ABSTAIN if voter in self._faulty else value
             history.reasons[voter] = vote.reason
             history.votes_requested_by[voter] = vote.requested_by
             proposed_ms = history.proposed_ms
@@ -343,7 +385,7 @@ class ReportData:
                 self._voter(voter).delays_ms.append(time_ms - proposed_ms)
             self._voted.add((proposal_id, voter))
 
-    def _apply_tally(self, entry: Entry, tally: Tally) -> None:
+    def _apply_tally(self, entry: Entry, tally: Tally) -> ProposalHistory:
         history = self._proposal(entry.proposal_id)
         history.state = "expired" if tally.cause == TallyCause.EXPIRED else tally.decision
         history.decided_ms = entry.time_ms
@@ -363,11 +405,22 @@ class ReportData:
             history.votes[voter_id] = value
             self._count_vote(voter_id, value, history)
         self._counts.record(history.votes)
-        proposal = self._signed.pop(entry.proposal_id, None)
-        if proposal is not None and history.state == "approved":
-            # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.
-            history.is_applied = FinishedProposal.from_tally(proposal, "", 0, entry, tally).status == "executed"
-            self._track_terminate(history)
+        return history
+
+    def _apply_approval(self, history: ProposalHistory, proposal: Proposal, entry: Entry, tally: Tally) -> None:
+        history.describe(proposal)
+        # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.
+        history.is_applied = FinishedProposal.from_tally(proposal, "", 0, entry, tally).status == "executed"
+        self._track_terminate(history)
+        if (change := approver_change(proposal)) is not None:
+            enrolled_key = change.device.key if isinstance(change, EnrollApprover) else None
+            self._cancel_approvals(change.approver, lambda key: key != enrolled_key)
+
+    def _cancel_approvals(self, approver: str, is_dropped: Callable[[bytes], bool]) -> None:
+        for history in self._open_proposals():
+            key = self._approval_keys.get((history.id, APPROVER + approver))
+            if key is not None and is_dropped(key):
+                history.cancel_vote(APPROVER + approver)
 
     def _count_vote(self, voter_id: str, value: VoteValue, decided: ProposalHistory) -> None:
         voter = self._voter(voter_id)
@@ -404,10 +457,16 @@ class ReportData:
             self.epoch = apply_change(before, change if isinstance(change, Join) else read_change(change), self._nonce)
         except (ChangeError, MalformedError) as error:
             raise ResponseError(f"audit entry {entry.sequence} has an invalid change: {error}") from error
-        if self.epoch is not before:  # A checkpoint does not end the epoch.
-            self.changes.append(Event(entry, self.epoch.number, entry.actor_id, before))
-            for voter in (*before.ids, *self.epoch.ids):
-                self._voter(voter).is_voter = voter in self.epoch
+        if self.epoch is before:  # A checkpoint does not end the epoch.
+            return
+        self._number += 1
+        self.changes.append(Event(entry, self._number, entry.actor_id, before))
+        for voter in (*before.ids, *self.epoch.ids):
+            self._voter(voter).is_voter = voter in self.epoch
+            if before.key(voter) != self.epoch.key(voter):  # The key may have been replaced because it was stolen.
+                self._faulty.discard(voter)
+                for history in self._open_proposals():
+                    history.cancel_vote(voter)
 
 
 def _parse_vote(entry: Entry, value: str) -> VoteValue:

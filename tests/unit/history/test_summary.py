@@ -7,6 +7,9 @@ from itertools import product
 from typing import Any
 
 import pytest
+from msgspec import Raw
+from tests.support.history.random_logs import overtaken_change
+from tests.support.history.summaries import summary_of
 from tests.support.protocol.approvers import Phone
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 from tests.support.protocol.recorder import Recorder, make_genesis, sample_recorder
@@ -15,16 +18,16 @@ from replication.api.messages.audit import EntryInfo
 from replication.consensus.analysis import BLOC_PROPOSALS
 from replication.consensus.model import VoteValue
 from replication.errors import ResponseError, VerificationError
-from replication.history.collector import ExportedEntries
+from replication.history.collector import CollectedEntries
 from replication.history.entries import read_entry
 from replication.history.summary import MAX_PARTICIPANTS, ReportData, build_report_data
-from replication.protocol.schema.audit_chain import AuditEventType, Entry
+from replication.protocol.schema.audit_chain import ApprovedChange, AuditEventType, Entry
 from replication.protocol.schema.commands import Revoke
-from replication.protocol.schema.epochs import Add, AddExecutor, Remove, Replace, UpdateRules
+from replication.protocol.schema.epochs import Add, AddExecutor, Remove, RepairClock, Replace, UpdateRules
 from replication.protocol.schema.tally import CountedVote, Tally, TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.text.entries import describe_event
-from replication.verify import EpochChain, verify_export
+from replication.verify import verify_export
 
 A = VoteValue.APPROVE
 R = VoteValue.REJECT
@@ -32,9 +35,9 @@ N = VoteValue.ABSTAIN
 
 
 def report_data_of(recorder: Recorder, last: int = 10_000) -> ReportData:
-    entries = ExportedEntries(last)
+    entries = CollectedEntries(last)
     verify_export(entries.watch(recorder.builder.export()), recorder.genesis)
-    return build_report_data(entries.entries, EpochChain(recorder.genesis), entries.start, entries.evidence)
+    return build_report_data(entries, recorder.genesis)
 
 
 def states(data: ReportData) -> dict[str, str]:
@@ -167,7 +170,7 @@ def test_report_and_database_agree_on_pending_executions() -> None:
 
 
 def test_report_data_of_empty_audit_log_is_empty() -> None:
-    data = build_report_data([], EpochChain(make_genesis()))
+    data = summary_of([], make_genesis())
     assert (data.proposals, data.size, data.median_ms) == ((), 0, None)
 
 
@@ -193,17 +196,15 @@ def test_report_data_rejects_invalid_vote_values_and_too_many_voters() -> None:
         return Entry(2, AuditEventType.TALLY, "prop-0001", "cluster", Tally(*facts, votes=cast), 1, "")
 
     with pytest.raises(ResponseError, match="invalid vote value: 'asked'"):
-        build_report_data([counted({"node-1": "asked"})], EpochChain(make_genesis()))
+        summary_of([counted({"node-1": "asked"})], make_genesis())
     with pytest.raises(ResponseError, match="more than"):
-        build_report_data(
-            [counted({f"m{number}": "approve" for number in range(MAX_PARTICIPANTS + 1)})], EpochChain(make_genesis())
-        )
+        summary_of([counted({f"m{number}": "approve" for number in range(MAX_PARTICIPANTS + 1)})], make_genesis())
 
 
 def test_collecting_entries_from_truncated_export_raises_verification_error() -> None:
     recorder = sample_recorder()
     with pytest.raises(VerificationError, match="ends at block"):
-        verify_export(ExportedEntries(10).watch(recorder.builder.export()[:-1]), recorder.genesis)
+        verify_export(CollectedEntries(10).watch(recorder.builder.export()[:-1]), recorder.genesis)
 
 
 def test_report_does_not_list_superseded_termination_as_awaiting_execution() -> None:
@@ -225,9 +226,7 @@ def test_report_data_has_a_grant_with_its_revocation() -> None:
     builder = LedgerBuilder()
     grant = builder.granted()
     builder.block(builder.sign("m2", Revoke, proposal_id=grant))
-    [history] = build_report_data(
-        builder.entries(), EpochChain(builder.genesis), 0, {grant: {"value": "ann"}}
-    ).proposals
+    [history] = summary_of(builder.entries(), builder.genesis, {grant: {"value": "ann"}}).proposals
     assert (history.evidence, history.grant and history.grant.tool, history.revoked_by) == (
         {"value": "ann"},
         "pay",
@@ -242,3 +241,44 @@ def test_report_data_counts_a_change_of_approvers_as_applied() -> None:
     recorder.builder.decide("governance", "anna", evidence=enrollment, by="node-1")
     data = report_data_of(recorder)
     assert {proposal.is_confirmed for proposal in data.proposals if proposal.target == "anna"} == {True}
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_report_data_does_not_confirm_an_approved_change_that_the_ledger_skipped():
+    builder = LedgerBuilder(5)
+    proposal = overtaken_change(builder)
+    skipped = builder.store.state.finished(proposal.digest)
+    data = summary_of(builder.entries(), builder.genesis)
+    assert (skipped.id, skipped.status, builder.epoch.rules) == ("prop-0001", "decided", builder.genesis.epoch.rules)
+    assert [(item.state, item.is_confirmed) for item in data.proposals] == [("approved", False), ("approved", True)]
+    assert (data.unconfirmed, data.epoch) == ((), builder.epoch)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_report_data_gives_no_duration_to_a_proposal_that_a_clock_repair_ended():
+    builder = LedgerBuilder()
+    builder.block(after_ms=100_000)
+    builder.block(builder.batch(builder.proposal()))
+    builder.change(RepairClock())
+    builder.block(after_ms=-90_000)
+    ended, _ = summary_of(builder.entries(), builder.genesis).proposals
+    assert (ended.cause, ended.decided_ms < ended.proposed_ms, ended.duration_ms) == ("clock_repair", True, None)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_truncated_report_knows_that_an_earlier_terminate_supersedes_one_that_it_covers():
+    builder = LedgerBuilder()
+    older = builder.proposal("terminate")
+    builder.block(builder.batch(older))
+    builder.decide("terminate", by="m2")
+    collected = CollectedEntries(len(builder.block(*builder.votes(older, "m1 m2 m3 m4")).entries))
+    verify_export(collected.watch(builder.export()), builder.genesis)
+    [history] = build_report_data(collected, builder.genesis).proposals
+    assert (history.id, history.state, history.is_superseded) == ("prop-0001", "approved", True)
+
+
+@pytest.mark.parametrize("change", [b'{"id":"nobody","type":"remove"}', b'{"type":"weather"}'])
+def test_report_data_rejects_a_change_that_the_ledger_cannot_have_applied(change):
+    entry = Entry(2, AuditEventType.GOVERNANCE, "prop-0001", "cluster", ApprovedChange("00" * 32, Raw(change)), 1, "")
+    with pytest.raises(ResponseError):
+        summary_of([entry], make_genesis())

@@ -9,6 +9,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from tests.support.history.random_logs import overtaken_change
+from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.protocol.recorder import sample_recorder
 
 from replication.cli.common.main import ExitCode, main
@@ -92,3 +94,26 @@ def test_report_with_missing_genesis_or_export_names_the_problem(
     missing = main(["audit", "report", "--from", str(exported / "none"), "--genesis", str(exported / "genesis.json")])
     assert missing == ExitCode.OPERATOR
     assert "Cannot read" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_report_does_not_confirm_an_approved_change_that_the_ledger_skipped(tmp_path, capsys):
+    builder = LedgerBuilder(5)
+    overtaken_change(builder)
+    (tmp_path / "genesis.json").write_bytes(builder.genesis.raw)
+    (tmp_path / "record.jsonl").write_bytes(b"".join(builder.export()))
+    assert main(arguments(tmp_path, "--json")) == ExitCode.OK
+    document = json.loads(capsys.readouterr().out)
+    outcomes = [(item["state"], item["is_applied"], item["confirmed"]) for item in document["proposals"]]
+    assert outcomes == [("approved", False, False), ("approved", True, True)]
+    [removal] = builder.entries("governance")
+    assert document["changes"] == [
+        {
+            "sequence": removal.sequence,
+            "time_ms": removal.time_ms,
+            "epoch": 1,
+            "actor": "cluster",
+            "description": "remove m5",
+            "proposal_id": "prop-0002",
+        }
+    ]

@@ -6,13 +6,13 @@ import random
 from itertools import combinations
 
 import pytest
+from tests.support.history.summaries import summary_of
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, prepare
 from tests.support.protocol.late_votes import late, late_ledger, settle
-from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication.consensus.model import VoteValue
 from replication.consensus.protocol import ConsensusProtocol
-from replication.history.summary import build_report_data
 from replication.node.errors import StoreDamagedError
 from replication.node.rpc.proposal_responses import past_votes, proposal_info
 from replication.node.storage.proposal_index import late_key
@@ -124,7 +124,7 @@ def test_agreement_of_the_store_and_the_audit_report_equals_the_librarys_for_the
         library.tally(name)
     assert sum(len(late_voters(builder.store, number)) for number in range(1, 7)) > 3
 
-    report = build_report_data(builder.entries(), known_epochs(builder))
+    report = summary_of(builder.entries(), builder.genesis)
     for counts in builder.store.counts.agreement, restarted(builder).counts.agreement:
         assert counts.matrix(voters) == library.voter_agreement_matrix() == report.agreement
         assert all(counts.counts(*pair)[1] == report.common(*pair) for pair in combinations(voters, 2))
