@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from tests.support.history.random_logs import RandomLog
 from tests.support.history.summaries import summary_of
-from tests.support.protocol.ledger_builder import known_epochs
+from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs
 
 from replication._util.codec import decode
 from replication._util.limits import format_proposal_id, parse_proposal_id
@@ -196,3 +196,13 @@ def test_random_logs_of_the_quick_seeds_reach_the_hard_cases():
     assert any(isinstance(getattr(entry.data, "record", None), Rejoin) for entry in entries)
     assert len({entry.data.total_voters for entry in entries if isinstance(entry.data, Tally)}) > 2
     assert any(len(log.archives) > 1 for log in logs)
+
+
+def test_summary_from_a_node_describes_an_earlier_proposal_as_an_export_does(tmp_path):
+    log = SimpleNamespace(builder=LedgerBuilder(), archives=[])
+    proposal = log.builder.proposal("restrict", requested_by="dora")
+    log.builder.block(log.builder.batch(proposal))
+    last = len(log.builder.block(*log.builder.votes(proposal, "m1 m2 m3")).entries)
+    [history] = from_node(log, last, []).data.proposals
+    assert (history.restriction, history.requested_by, history.is_confirmed) == (proposal.restriction, "dora", True)
+    assert (history,) == from_files(log, last, saved(log, tmp_path)).data.proposals
