@@ -25,6 +25,3 @@ RELEASE: Final = "release"
 
 STATUS_ACTIONS: Final = frozenset({*HOLD_ACTIONS, RELEASE})
 """The actions whose target must be an agent's name or `*`."""
-
-SELF_EXECUTING: Final = frozenset({"quarantine", "restrict", RELEASE, "permit", "grant"})
-"""The actions that take effect through the decision alone, without an executor."""

@@ -19,7 +19,7 @@ from replication._util.limits import truncate_text
 from replication._util.plural import pluralize
 from replication.api.messages.cluster import ApproverPolicy, FileApprovers, FollowedGroup, ToolApprovers
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import VoteValue
 from replication.policy.checks.labels import matches_name, restricts
@@ -97,7 +97,7 @@ def groups_for(policy: ApproverPolicy, proposal: Proposal | ProposalInfo) -> lis
     # group. Labels follow the same rule.
     is_replaced = any(matches_name(table.tool, tool) for table in tables)
     general = file.approvers or policy.default
-    if general is not None and not is_replaced and (general.changes or proposal.action != GOVERNANCE):
+    if general is not None and not is_replaced and (general.changes or not proposal.kind.is_change):
         groups.append(general)
     return list(dict.fromkeys(groups))
 

@@ -22,7 +22,7 @@ from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.approval import APPROVER
 from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.errors import ChangeError
 from replication.protocol.ledger.devices import listed_device
@@ -105,7 +105,7 @@ def change_warnings(
     approvers: Collection[ApproverInfo],
 ) -> list[str]:
     """Return a warning for each group that an open governance proposal would block. Other proposals are ignored."""
-    if proposal.action != GOVERNANCE or proposal.decided:
+    if not proposal.kind.is_change or proposal.decided:
         return []
     epoch = epochs.latest
     enrolled = {approver.name: approver for approver in approvers}

@@ -15,6 +15,7 @@ from replication.api.messages.common import Duration, PageSize, Request
 from replication.api.messages.tool_calls.reviews import GrantOffer, VerdictInfo
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.fields import ProposalId, Text
+from replication.protocol.schema.kinds import Kind, kind_of
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.tool_calls.grants import Grant
@@ -188,6 +189,11 @@ class ProposalInfo(Struct, frozen=True):
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
     late_votes: tuple[VoteInfo, ...] = ()
     """The votes that came after the decision. They changed nothing, but count toward the voters' agreement."""
+
+    @property
+    def kind(self) -> Kind:
+        """What the proposal asks for, such as a hold, a tool call or a change of the voters."""
+        return kind_of(self.action, (self.evidence or {}).get("type"))
 
     @property
     def approved(self) -> bool:

@@ -25,12 +25,12 @@ from replication.cli.common.options import EpochOption
 from replication.cli.common.output import note
 from replication.cli.common.signals import run_service
 from replication.cli.common.trusted_files import trusted_epoch
-from replication.consensus.holds import SELF_EXECUTING
 from replication.enforcer.gate.sync import StatusListSync
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.pki import check_certificate
 from replication.protocol.crypto.roles import Role
+from replication.protocol.schema.kinds import kind_of
 from replication.protocol.verify.genesis_file import load_genesis
 
 
@@ -76,7 +76,7 @@ def execute(
     """
     if (command is None) == (webhook is None):
         raise CallerError("Specify exactly one of --command COMMAND and --webhook URL.")
-    if gate_actions := SELF_EXECUTING.intersection(action or ()):
+    if gate_actions := [name for name in action or () if kind_of(name).is_self_executing]:
         raise CallerError(
             f"Gates enforce the {min(gate_actions)} action, so executors never receive it. To trigger additional "
             "work, define a custom action in the voting rules."

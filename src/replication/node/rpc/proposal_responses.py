@@ -31,8 +31,6 @@ from replication.api.messages.voting import (
     UnmetCondition,
     VoteInfo,
 )
-from replication.consensus.approval import GOVERNANCE
-from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.node.storage.proposal_index import ProposalRow, late_key
 from replication.node.storage.store import Store
@@ -44,6 +42,7 @@ from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.evidence import NO_EVIDENCE, evidence_text
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tally import CountedApproval, Tally, TallyCause
@@ -81,7 +80,7 @@ def _describe_open(store: Store, row: ProposalRow, still_open: OpenProposal, *, 
     proposal = still_open.proposal
     _, ending = still_open.deadline
     # A release ends some of the holds on an agent. Before they approve it, voters must see which holds would remain.
-    holds = _holds_around(store.state, proposal.target) if proposal.action == RELEASE else []
+    holds = _holds_around(store.state, proposal.target) if proposal.kind is Kind.RELEASE else []
     return replace(
         _describe(store, row, proposal, still_open.proposed_ms, expires=ending == TallyCause.EXPIRED, listed=listed),
         votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in still_open.votes.values()),
@@ -137,7 +136,7 @@ def _describe(
         id=format_proposal_id(row.number),
         entry=row.entry,
         proposer_id=proposal.proposer,
-        evidence=None if listed and proposal.action != GOVERNANCE else _evidence(store, row.number, proposal),
+        evidence=None if listed and not proposal.kind.is_change else _evidence(store, row.number, proposal),
         status=ProposalStatus(row.status),
         decision=Decision(row.decision),
         created_ms=opened_ms,
@@ -175,7 +174,7 @@ def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, Prop
 
     Pending tool calls come after all other proposals. Checkpoints are omitted, so that no inbox shows them.
     """
-    checkpoints = {item.number for item in store.state.open.values() if item.proposal.checkpoint is not None}
+    checkpoints = {item.number for item in store.state.open.values() if item.proposal.kind is Kind.CHECKPOINT}
     others = store.proposals.open_rows(after, count + len(checkpoints), permits=False)
     rows = [(row.number, row) for row in others if row.number not in checkpoints][:count]
     calls = store.proposals.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)

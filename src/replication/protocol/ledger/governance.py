@@ -13,7 +13,7 @@ from typing import Final, cast
 
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
-from replication.consensus.approval import APPROVER, GOVERNANCE
+from replication.consensus.approval import APPROVER
 from replication.consensus.rules import Poll
 from replication.protocol.errors import ChangeError
 from replication.protocol.ledger import devices, quotas
@@ -32,6 +32,7 @@ from replication.protocol.schema.epochs import (
     apply_change,
 )
 from replication.protocol.schema.evidence import Inline
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 
@@ -64,7 +65,7 @@ def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None
     ignores both and needs only a commit quorum. It frees space in the audit log, so a voter with a large weight, or a
     group that the rules require, could otherwise keep the log full by withholding its approval.
     """
-    if proposal.checkpoint is not None:
+    if proposal.kind is Kind.CHECKPOINT:
         return epoch.for_checkpoints.poll(proposal.action, proposal.target, proposal.proposer)
     return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
 
@@ -77,7 +78,7 @@ def subjects_of(proposal: Proposal) -> set[str]:
     Voters and executors appear by ID, approvers as "@name", and the voting rules as an empty string. The result depends
     only on the proposal, because a restarting node recomputes it, possibly in a later epoch.
     """
-    if proposal.action != GOVERNANCE:
+    if not proposal.kind.is_change:
         return set()
     match change := _read_change(proposal):
         case EnrollApprover() | RemoveApprover():

@@ -112,7 +112,7 @@ def payer(proposal: Proposal) -> Payer:
     group = _APPROVERS if client.startswith(APPROVER) else ""
     if not proposal.reserve:
         return path(voter, Part.SHARE, group, client)
-    is_change = proposal.action == GOVERNANCE
+    is_change = proposal.kind.is_change
     if client == LOCAL_OPERATOR:
         return path(voter, Part.RESERVE, _OPERATOR, "(socket)", "" if is_change else "(holds)")
     if is_change:  # A checkpoint is the only change that a node proposes by itself.
@@ -137,8 +137,8 @@ def uses_lock(proposal: Proposal) -> bool:
     to terminate the agent. A governance change from the reserve, such as a checkpoint, is exempt too. Otherwise an
     agent that is named like the change's target could block the change by provoking a hold on itself.
     """
-    is_exempt = proposal.is_stop or (proposal.reserve and proposal.action == GOVERNANCE)
-    return bool(proposal.target) and proposal.call is None and proposal.grant is None and not is_exempt
+    is_exempt = proposal.is_stop or (proposal.reserve and proposal.kind.is_change)
+    return proposal.kind.takes_lock and bool(proposal.target) and not is_exempt
 
 
 def lock_key(proposal: Proposal) -> tuple[str, str, str]:

@@ -18,7 +18,7 @@ from replication.consensus.rules import Poll
 from replication.protocol.ledger.governance import poll_for
 from replication.protocol.ledger.results import TAKES_EFFECT
 from replication.protocol.ledger.state import State
-from replication.protocol.ledger.validate import check_command, check_early_vote, gets_early_votes
+from replication.protocol.ledger.validate import check_command, check_early_vote
 from replication.protocol.ordering.application import Command, Selection
 from replication.protocol.schema.audit_chain import Equivocation
 from replication.protocol.schema.ballots import SignedBallot, SignedBatch
@@ -57,7 +57,7 @@ def select(state: State, commands: Iterable[Command], time_ms: int) -> Selection
             for proposal, result in zip(command.body.proposals, results, strict=True):
                 if result is TAKES_EFFECT:
                     polls[proposal.digest] = poll_for(proposal, preview.epoch)
-                    if gets_early_votes(proposal):
+                    if proposal.kind.gets_early_votes:
                         awaited.append(polls[proposal.digest])
         else:
             ready.append(command)

@@ -16,8 +16,8 @@ from functools import cache
 from typing import Final
 
 from replication._util.limits import MAX_TEXT
-from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.protocol.schema.evidence import SaltedDigest
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.proposals import Proposal, Vote
 
 PAGE_BYTES: Final = 4096
@@ -84,11 +84,11 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
     size = index_bytes(proposal.target)
     if isinstance(proposal.evidence, SaltedDigest):
         size += row_bytes(proposal.evidence.length)
-    if proposal.action != PERMIT:
+    if proposal.kind is not Kind.CALL:
         size += 3 * row_bytes(len(proposal.line))
-    if proposal.grant is not None:
+    if proposal.kind is Kind.GRANT:
         size += alone_bytes(REVOCATION_ENTRY, n)
-    return size + block_bytes(n) if proposal.action == GOVERNANCE else size
+    return size + block_bytes(n) if proposal.kind.is_change else size
 
 
 def ballot_length(votes: Iterable[Vote]) -> int:

@@ -3,6 +3,7 @@
 A vote passes through these formats in order:
 
 * `proposals`, `evidence`: a proposal and a vote on it, and the proposal's erasable evidence.
+* `kinds`: the kinds of proposal, and the rules in which they differ.
 * `commands`, `signatures`, `ballots`: what a voter signs, the signatures, and signed lists of votes or proposals.
 * `blocks`: a block of commands, and the statements with which the voters agree on it.
 * `tally`, `audit_chain`: the result of the vote, and the entries of the audit log.

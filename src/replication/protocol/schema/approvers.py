@@ -12,11 +12,8 @@ from msgspec import Meta
 
 from replication._util.codec import Digest, Name, Number, TaggedStruct, decode
 from replication._util.errors import MalformedError
-from replication.consensus.approval import GOVERNANCE
 from replication.protocol.crypto.keys import Signer, verify
-from replication.protocol.schema.evidence import evidence_text
 from replication.protocol.schema.fields import ProposalId, PublicKey, Signature, Text, message_of
-from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.tool_calls.grants import Grant
 
 MAX_DEVICE_REQUEST_LIFE_MS: Final = 3_600_000
@@ -160,14 +157,9 @@ class RemoveApprover(TaggedStruct, frozen=True, tag="removeapprover"):
     approver: Name
 
 
-def approver_change(proposal: Proposal) -> EnrollApprover | RemoveApprover | None:
-    """Return the approver enrollment or removal that a proposal requests, or None for any other proposal.
-
-    Unlike other governance changes, these do not end the epoch.
-    """
-    if proposal.action != GOVERNANCE:
-        return None
+def read_approver_change(change: bytes) -> EnrollApprover | RemoveApprover | None:
+    """Return the enrollment or removal in the canonical JSON of a governance change, or None for any other change."""
     try:
-        return decode(evidence_text(proposal.evidence) or b"", EnrollApprover | RemoveApprover)  # type: ignore[arg-type]  # a union
+        return decode(change, EnrollApprover | RemoveApprover)  # type: ignore[arg-type]  # a union
     except MalformedError:
         return None

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from replication._util.codec import Digest, Name, Number, TaggedStruct, cached, digest_of, encode
+from replication._util.codec import Digest, Name, Number, TaggedStruct, cached, digest_of, encode, type_tag
 from replication.consensus.approval import GOVERNANCE
 from replication.protocol.crypto.merkle import leaf_hash
+from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover, read_approver_change
 from replication.protocol.schema.epochs import Checkpoint, read_checkpoint
 from replication.protocol.schema.evidence import Inline, SaltedDigest, evidence_text
 from replication.protocol.schema.fields import RequestedBy, Requester, Text
+from replication.protocol.schema.kinds import Kind, kind_of
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.commands import Claim, PendingCall
 from replication.protocol.schema.tool_calls.grants import GrantScope
@@ -91,6 +93,17 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         if self.call is None or self.call.claim is None:
             return None
         return self.call.claim.within(self.requested_by)
+
+    @cached
+    def kind(self) -> Kind:
+        """What the proposal asks for, which selects the rules that apply to it."""
+        change = (self.checkpoint or self.approver_change) if self.action == GOVERNANCE else None
+        return kind_of(self.action, change and type_tag(type(change)))
+
+    @cached
+    def approver_change(self) -> EnrollApprover | RemoveApprover | None:
+        """The approver's enrollment or removal that the proposal contains, or None. It does not end the epoch."""
+        return read_approver_change(evidence_text(self.evidence) or b"") if self.action == GOVERNANCE else None
 
     @cached
     def checkpoint(self) -> Checkpoint | None:

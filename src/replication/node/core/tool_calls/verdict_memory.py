@@ -39,8 +39,8 @@ def is_repeatable(request: PermitRequest) -> bool:
     """Return whether the policy can evaluate a pending call again from its proposal alone.
 
     The proposal lacks the transcript and the values of masked secrets, which the first evaluation may have used.
-    Release 0.4 also requested network connections, under the name `RESERVED_TOOL`. If such a request is still in
-    review, the policy must not see it, because it would mistake the connection for a tool call.
+    A stored log can have requests for network connections, under the name `RESERVED_TOOL`. If such a request is still
+    in review, the policy must not see it, because it would mistake the connection for a tool call.
     """
     is_masked = any(has_masks(bytes(raw)) for raw in (request.arguments, request.context, request.request))
     return request.tool != RESERVED_TOOL and not is_masked and not request.transcript
