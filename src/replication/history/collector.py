@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from replication.protocol.schema.audit_chain import (
-    Entry,
-)
+from replication.protocol.schema.audit_chain import Entry
 from replication.protocol.schema.ballots import InclusionProof
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import ExportedBlock, StateLine
 from replication.protocol.verify.errors import read
@@ -60,7 +59,7 @@ class CollectedEntries:
         """Add entries in the order of the log, and the evidence of their proposals."""
         for entry in entries:
             is_earlier = entry.sequence < self.start
-            if is_earlier and isinstance(entry.data, InclusionProof) and entry.data.item.action != "terminate":
+            if is_earlier and isinstance(entry.data, InclusionProof) and entry.data.item.kind is not Kind.TERMINATION:
                 self._dispensable[entry.proposal_id] = entry.sequence
             if is_earlier and isinstance(entry.data, Tally) and entry.proposal_id in self._dispensable:
                 del self._entries[self._dispensable.pop(entry.proposal_id)]

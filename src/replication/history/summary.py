@@ -31,8 +31,7 @@ from replication.errors import ResponseError
 from replication.history.collector import CollectedEntries
 from replication.history.entries import read_change
 from replication.protocol.errors import ChangeError
-from replication.protocol.ledger.state import FinishedProposal
-from replication.protocol.schema.approvers import Approval, DeviceSigned, EnrollApprover, RemoveDevice, approver_change
+from replication.protocol.schema.approvers import Approval, DeviceSigned, EnrollApprover, RemoveDevice
 from replication.protocol.schema.audit_chain import ApprovedChange, CommittedBallot, Entry, Equivocation
 from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.blocks import NewView
@@ -310,7 +309,7 @@ class ReportData:
                 # An earlier decision is not listed, but a terminate among them can supersede one that is.
                 history = self._apply_tally(entry, tally) if is_covered else ProposalHistory(entry.proposal_id)
                 if (signed_proposal := self._signed.pop(history.id, None)) and tally.decision == Decision.APPROVED:
-                    self._apply_approval(history, signed_proposal, entry, tally)
+                    self._apply_approval(history, signed_proposal)
             case Signed(record=Receipt() as receipt) as signed:
                 self._apply_receipt(entry, signed.signer, receipt)
             case Signed(record=Relay(statement=DeviceSigned(record=Approval() as approval, key=key))):
@@ -407,12 +406,12 @@ class ReportData:
         self._counts.record(history.votes)
         return history
 
-    def _apply_approval(self, history: ProposalHistory, proposal: Proposal, entry: Entry, tally: Tally) -> None:
+    def _apply_approval(self, history: ProposalHistory, proposal: Proposal) -> None:
         history.describe(proposal)
         # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.
-        history.is_applied = FinishedProposal.from_tally(proposal, "", 0, entry, tally).status == "executed"
+        history.is_applied = proposal.kind.is_self_executing
         self._track_terminate(history)
-        if (change := approver_change(proposal)) is not None:
+        if (change := proposal.approver_change) is not None:
             enrolled_key = change.device.key if isinstance(change, EnrollApprover) else None
             self._cancel_approvals(change.approver, lambda key: key != enrolled_key)
 

@@ -28,8 +28,7 @@ from replication.cli.common.host_service import NODE_USER, switch_to_service
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult, table
-from replication.consensus.approval import PERMIT
-from replication.consensus.holds import RELEASE, STATUS_ACTIONS
+from replication.consensus.holds import STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory
@@ -43,6 +42,7 @@ from replication.policy.file.tool_rules import compile_rules
 from replication.policy.limits import Limits
 from replication.policy.result import Answer, Evaluation
 from replication.policy.worker import policy_evaluator
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
@@ -191,13 +191,15 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
     newest = deque[str](maxlen=last)
     by_target = defaultdict[str, list[ProposalInfo]](list)
     for listed in client.list_proposals():
-        if listed.action != PERMIT:  # The audit log lacks the conversation of a tool call.
+        if listed.kind is not Kind.CALL:  # The audit log lacks the conversation of a tool call.
             newest.append(listed.id)
         if listed.action in STATUS_ACTIONS:
             by_target[listed.target].append(listed)
     proposals = [client.get_proposal(id) for id in newest]
     for index, proposal in enumerate(proposals):
-        if proposal.action == RELEASE:  # The policy must see the holds that the release would have ended at the time.
+        if (
+            proposal.kind is Kind.RELEASE
+        ):  # The policy must see the holds that the release would have ended at the time.
             ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
             proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
     voting = client.epoch().voting

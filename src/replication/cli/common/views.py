@@ -24,7 +24,6 @@ from replication.api.client import Client
 from replication.api.messages.cluster import ApproverPolicy, ClusterStatus, Membership, approver_policies
 from replication.api.messages.voting import ProposalInfo, TallyInfo
 from replication.cli.common.output import Verbatim, pairs, table
-from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import VoteValue
 from replication.consensus.rules import approvals_required
 from replication.protocol.verify.epochs import EpochChain
@@ -202,7 +201,7 @@ def describe_update(
 
 def epochs_for(client: Client, *proposals: ProposalInfo) -> EpochChain | None:
     """Return the verified epochs, which show what a governance proposal changes, or None if they are not needed."""
-    if all(proposal.action != GOVERNANCE for proposal in proposals):
+    if all(not proposal.kind.is_change for proposal in proposals):
         return None
     client.epoch()
     return client.epoch_chain()

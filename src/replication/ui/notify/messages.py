@@ -27,9 +27,9 @@ from replication.admin.doctor.checks import DoctorFinding
 from replication.api.convert import plain
 from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.tool_calls.explanations import FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
@@ -317,7 +317,7 @@ class NotificationBuilder:
 
     def _reasons(self, proposal: ProposalInfo, membership: Membership | None) -> Iterator[str]:
         """Say why a call needs approval. A finding that at most f voters signed could be an attacker's text."""
-        if proposal.action != PERMIT:
+        if proposal.kind is not Kind.CALL:
             return
         max_faulty = max_byzantine_faults(len(membership.voters)) if membership else len(proposal.verdicts)
         grounds, _ = collect_grounds(proposal.verdicts, max_faulty)
@@ -398,17 +398,17 @@ def _describe_evidence(proposal: ProposalInfo) -> Iterator[Escaped]:
         yield concat("Call: ", render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))
     elif proposal.grant is not None:
         yield concat("Grant: ", grant_scope(proposal.grant, chat=True))
-    elif proposal.evidence and proposal.action != GOVERNANCE:
+    elif proposal.evidence and not proposal.kind.is_change:
         yield concat("Evidence: ", cut(render_value(plain(proposal.evidence), chat=True), MAX_EVIDENCE_CHARS))
 
 
 def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
     """Return the part of a title that describes a proposal. For a call, it has the tool but no arguments."""
     description = describe_proposal(proposal, epochs)
-    if proposal.action == GOVERNANCE:
+    if proposal.kind.is_change:
         return _shorten(description.headline)
     target = _shorten(describe_target(proposal.target, chat=True)) if proposal.target else ""
-    if proposal.action == PERMIT:
+    if proposal.kind is Kind.CALL:
         return f"{_name(description.call.tool) if description.call else 'a tool call'} by {target}"
     if proposal.grant is not None:
         return f"grant a value in {_name(proposal.grant.tool)} for {target}"

@@ -37,8 +37,8 @@ from replication.api.client.async_client import AsyncClient
 from replication.api.client.config import genesis_of
 from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
+from replication.protocol.schema.kinds import Kind
 from replication.ui.activity.voters import VoterPanel
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -183,7 +183,7 @@ class Notifier:
                 ) from error
             for service in services:
                 saved = sent.get(service.key, {}).items()
-                # Release 0.4 kept its outages under "cluster". The names of reports start with "!".
+                # A stored file can have outages under "cluster". The names of reports start with "!".
                 service.sent = {key: item for key, item in saved if isinstance(item, list) and key != "cluster"}
                 service.reports = {key[1:]: item for key, item in saved if isinstance(item, SentWarnings)}
                 self._watch.resume(service.reports)
@@ -223,7 +223,7 @@ class Notifier:
                 continue
             if (proposal := await self._fetch_tracked(subject)) is None:
                 continue
-            if proposal.action == PERMIT:
+            if proposal.kind is Kind.CALL:
                 self._call_ids.add(subject)
             else:
                 proposals[subject] = proposal
@@ -269,7 +269,7 @@ class Notifier:
     async def _list_without_calls(self, voter: str) -> dict[str, ProposalInfo]:
         proposals = {}
         async for item in self._client.list_proposals("open", node=voter):
-            if item.action == PERMIT:  # All remaining items are tool calls.
+            if item.kind is Kind.CALL:  # All remaining items are tool calls.
                 break
             proposals[self._subject(item.id)] = item
         return proposals
@@ -280,7 +280,7 @@ class Notifier:
 
     async def _list_calls(self, voter: str) -> dict[str, ProposalInfo]:
         items = self._client.list_proposals("open", node=voter)
-        return {self._subject(item.id): item async for item in items if item.action == PERMIT}
+        return {self._subject(item.id): item async for item in items if item.kind is Kind.CALL}
 
     def _subject(self, proposal_id: str) -> str:
         """Return the name under which a proposal is tracked, such as `prop-0007`, or `prop-0007.3` after a restore.
@@ -423,7 +423,7 @@ class Notifier:
                 proposal = await self._client.get_proposal(notification.proposal.id)
                 # Otherwise the next poll reports the decision, or the restore that has reused the ID.
                 if (proposal.digest, proposal.decided) == (notification.proposal.digest, notification.proposal.decided):
-                    if proposal.action != GOVERNANCE:
+                    if not proposal.kind.is_change:
                         return Notification(notification.event, proposal)
                     await self._client.epoch()
                     return Notification(notification.event, proposal, epochs=self._client.epoch_chain())

@@ -7,7 +7,6 @@ share this one renderer, which must keep a dangerous call from looking like a ha
 what `simplify_arguments` omits.
 
 * A shortened call is marked with `…`, ends with a digest of the whole call, and keeps the whole name of the tool.
-* A connection is `connect to HOST:PORT`, and is never shortened. A tool with that name would be quoted.
 
 All results are `Escaped`, and can be printed as they are. For HTML, they still need HTML escaping.
 """

@@ -21,7 +21,6 @@ from replication._util.errors import MalformedError
 from replication._util.plural import pluralize
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import GOVERNANCE, PERMIT
-from replication.consensus.holds import RELEASE
 from replication.protocol.schema.approvers import Device, DeviceSigned, EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import (
     Add,
@@ -34,6 +33,7 @@ from replication.protocol.schema.epochs import (
     UpdateRules,
     Voter,
 )
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.grants import Grant, GrantScope
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
@@ -86,13 +86,13 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     A governance change is compared with the epoch in which it was decided, or with the latest epoch while it is open.
     """
     parts = proposal.action, proposal.target, proposal.evidence
-    if proposal.action == RELEASE and not proposal.decided:
+    if proposal.kind is Kind.RELEASE and not proposal.decided:
         return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
     if proposal.grant is not None:
         return describe_grant(proposal.grant)
     if proposal.tool and proposal.evidence is None:
         return describe_call(proposal.target, ProposedCall(proposal.tool, None, {}))
-    if epochs is None or proposal.action != GOVERNANCE:
+    if epochs is None or not proposal.kind.is_change:
         return describe(*parts, restriction=proposal.restriction)
     epoch = epochs.at_time(proposal.decided_ms) if proposal.decided else epochs.latest
     return describe(*parts, epoch.rules, epoch.voters)

@@ -7,7 +7,7 @@ have been executed yet.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, assert_never
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
@@ -22,13 +22,14 @@ from replication.api.messages.voting import (
     UnmetCondition,
     VoteInfo,
 )
-from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import Decision, ProposalStatus
 from replication.policy.approvers import groups_for
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.status_list import count_trust_domains
 from replication.protocol.schema.tally import TallyCause
-from replication.protocol.schema.voting_rules import GRANT, ClusterRules, ruled_as
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50
@@ -129,7 +130,7 @@ def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
     """Return the label for a voter without a vote. Just after a decision, its late vote may still be on the way."""
     if not proposal.decided:
         return label("pending")
-    is_recent = proposal.action not in (GOVERNANCE, PERMIT, GRANT) and now_ms < proposal.decided_ms + 60_000
+    is_recent = proposal.kind.gets_late_votes and now_ms < proposal.decided_ms + 60_000
     return "No vote yet" if is_recent else "Did not vote"
 
 
@@ -296,7 +297,7 @@ def outcome_at_deadline(proposal: ProposalInfo) -> str:
 
 
 def _noun(proposal: ProposalInfo) -> str:
-    return "call" if proposal.action == PERMIT else "proposal"
+    return "call" if proposal.kind is Kind.CALL else "proposal"
 
 
 def no_quorum_reason(tally: TallyInfo) -> str:
@@ -369,16 +370,20 @@ def is_executed(proposal: ProposalInfo) -> bool | None:
     The result is None if the proposal was not approved, or if it is a governance change that the cluster applied
     itself. It is also None for a grant, and for a tool call, because the audit log does not show whether the tool ran.
     """
-    if proposal.action in (PERMIT, GRANT):
-        return None
-    if not proposal.approved or (proposal.action == GOVERNANCE and not is_superseded(proposal)):
-        return None
-    return proposal.status is ProposalStatus.EXECUTED
+    match proposal.kind:
+        case Kind.CALL | Kind.GRANT:
+            return None
+        case Kind.EPOCH_CHANGE | Kind.APPROVER_CHANGE | Kind.CHECKPOINT:
+            return False if is_superseded(proposal) else None
+        case Kind.HOLD | Kind.TERMINATION | Kind.RELEASE | Kind.TASK:
+            return proposal.status is ProposalStatus.EXECUTED if proposal.approved else None
+        case _:
+            assert_never(proposal.kind)
 
 
 def is_superseded(proposal: ProposalInfo) -> bool:
     """Return whether a governance change was approved but could not be applied, because another change came first."""
-    return proposal.approved and proposal.action == GOVERNANCE and proposal.status is not ProposalStatus.EXECUTED
+    return proposal.approved and proposal.kind.is_change and proposal.status is not ProposalStatus.EXECUTED
 
 
 def receipt_signer(name: str, membership: Membership | None) -> str:

@@ -18,8 +18,8 @@ from starlette.routing import Route
 
 from replication._util.times import host_time_ms
 from replication.api.messages.voting import ProposalInfo, ProposalPage
-from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.model import VoteValue
+from replication.protocol.schema.kinds import Kind
 from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
@@ -54,7 +54,7 @@ async def _page(console: Console, request: Request) -> Response:
     earlier = None
     calls = None
     # The browser sets `x-live-update` when it refreshes an open page, which does not fetch the agent's history again.
-    shows_agent = bool(proposal.target) and proposal.action != GOVERNANCE and "x-live-update" not in request.headers
+    shows_agent = bool(proposal.target) and not proposal.kind.is_change and "x-live-update" not in request.headers
     if shows_agent:
         earlier, calls = await asyncio.gather(
             _earlier_decisions(console, proposal), recent_calls(console, proposal.target, RECENT_CALLS, CONTEXT_SECONDS)
@@ -70,7 +70,7 @@ async def _page(console: Console, request: Request) -> Response:
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
-        stop=await load_stop(console, user, proposal) if proposal.action == PERMIT else None,
+        stop=await load_stop(console, user, proposal) if proposal.kind is Kind.CALL else None,
         steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
     )
 
