@@ -332,7 +332,10 @@ class ReportData:
                     history = self._proposal(entry.proposal_id)
                     history.state, history.is_applied = "approved", True
                 self._apply_change(entry, change)
-            case Equivocation(accused=accused):
+            case Equivocation(accused=accused, first=first):
+                # The proof may be the first sign of an epoch that began in a hole.
+                statement = first.signed if isinstance(first, InclusionProof) else first
+                self._number = max(self._number, statement.record.epoch)
                 self.equivocations.append(Event(entry, self._number, accused, self.epoch))
                 self._faulty.add(accused)
                 for history in self._open_proposals():

@@ -48,7 +48,7 @@ def check(data, log, *, is_whole):
     assert data.epoch.digest == state.epoch.digest
     assert {voter.id for voter in data.voters if voter.is_voter} == set(state.epoch.ids)
     assert all(change.epoch == log.epochs[change.entry.sequence].number for change in data.changes)
-    for proof in data.equivocations if is_whole else ():
+    for proof in data.equivocations:
         assert proof.epoch == sum(sequence < proof.entry.sequence for sequence in log.epochs)
     assert {history.id for history in data.unconfirmed} <= due(log)
     assert all(voter.votes.total() <= voter.eligible for voter in data.voters)
