@@ -17,6 +17,7 @@ from replication.policy.approvers import approver_policy_of, groups_for, require
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import parse_policy
 from replication.policy.settings import PolicySettings
+from replication.protocol.schema.proposals import Vote
 from replication.protocol.schema.tool_calls.commands import PendingCall
 from replication.protocol.schema.tool_calls.grants import GrantScope
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -105,7 +106,7 @@ def test_voter_approves_only_after_every_group_even_manually(
         refusal = voter.cast(call.digest, VoteValue.APPROVE, "", builder.now_ms)
         assert refusal is not None
         assert refusal.reason == "APPROVERS_REQUIRED"
-        assert voter.cast(call.digest, VoteValue.REJECT, "", builder.now_ms) is None
+        assert isinstance(voter.cast(call.digest, VoteValue.REJECT, "", builder.now_ms), Vote)
 
 
 @pytest.mark.parametrize(

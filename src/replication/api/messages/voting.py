@@ -192,7 +192,10 @@ class ProposalInfo(Struct, frozen=True):
 
     @property
     def kind(self) -> Kind:
-        """What the proposal asks for, such as a hold, a tool call or a change of the voters."""
+        """The kind, whose `name` is HOLD, TERMINATION, RELEASE, TASK, CALL, GRANT, or one of three kinds of change.
+
+        Those are EPOCH_CHANGE, APPROVER_CHANGE and CHECKPOINT. A task is an escalation or a custom action.
+        """
         return kind_of(self.action, (self.evidence or {}).get("type"))
 
     @property
