@@ -43,7 +43,7 @@ NEXT_RELEASE = [
     ("protocol/schema/audit_chain.py", '    GENESIS = "genesis"\n', '    GREETING = "greeting"\n'),
     ("node/core/state_machine.py", "        self.local_voter.begin_epoch()\n",
      "        from replication.protocol.schema.signatures import Greeting\n"
-     "        greeting = Signed.by(self.voter, self._key, Greeting(self.genesis.cluster, self._epoch))\n"
+     "        greeting = Signed.by(self.voter, self.outbox._key, Greeting(self.genesis.cluster, self._epoch))\n"
      "        self.replica._builder.submit_internal(greeting, self.replica._now_ms)\n"),
     ("protocol/ledger/validate.py", "def check_record(state: State, signed: Signed) -> CheckResult:\n",
      '    if type(signed.record).__name__ == "Greeting":\n        return TAKES_EFFECT\n'),

@@ -49,7 +49,7 @@ class ByzantineNode(ByzantineBehavior):
         self.core = core
         self.voter = core.voter
         self.endpoint = core.voter
-        self.key = core._key
+        self.key = core.outbox._key
         self.seed = seed
         self.rng = random.Random(f"byzantine/{seed}/{self.voter}")
         self.local_ms = driver.clock

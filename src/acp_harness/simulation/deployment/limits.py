@@ -119,7 +119,7 @@ class Thief:
     def forge(self, permit: Permit, like: str, **changes: Any) -> Permit:
         """Return a permit in which the faulty voter has signed a changed copy of the verdict of the voter `like`."""
         verdict = structs.replace(permit.verdicts[like].verdict, **changes)
-        key = self._driver(self.voter).core._key
+        key = self._driver(self.voter).core.outbox._key
         proof = SignedVerdicts.by(key, permit.request.cluster, (verdict,)).proof(0)
         return structs.replace(permit, verdicts=permit.verdicts | {self.voter: proof})
 

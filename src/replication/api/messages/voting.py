@@ -13,6 +13,7 @@ from replication.api.messages.agents import HoldInfo
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.common import Duration, PageSize, Request
 from replication.api.messages.tool_calls.reviews import GrantOffer, VerdictInfo
+from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.fields import ProposalId, Text
 from replication.protocol.schema.kinds import Kind, kind_of
@@ -196,7 +197,8 @@ class ProposalInfo(Struct, frozen=True):
 
         Those are EPOCH_CHANGE, APPROVER_CHANGE and CHECKPOINT. A task is an escalation or a custom action.
         """
-        return kind_of(self.action, (self.evidence or {}).get("type"))
+        change = self.evidence if self.action == GOVERNANCE else None
+        return kind_of(self.action, change and change.get("type"))
 
     @property
     def approved(self) -> bool:

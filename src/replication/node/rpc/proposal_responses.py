@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, TypeVar, cast
 
-from msgspec import Raw
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from agent_consensus.formats.names import lineage
@@ -247,7 +247,10 @@ def _receipt(audit_entry: Entry) -> ReceiptInfo:
 
 def _evidence(store: Store, number: int, record: Proposal) -> dict[str, Any] | None:
     text = evidence_text(record.evidence, store.disclosures.get(number))
-    return None if text is None else as_json(text)
+    if text is None:
+        return None
+    # `ProposalInfo.kind` reads a change.
+    return json.decode(text, type=dict[str, Any]) if record.kind.is_change else as_json(text)
 
 
 def as_json(raw: bytes) -> dict[str, Any]:

@@ -22,7 +22,7 @@ The methods are in that order, followed by heartbeats, restarts, epochs and equi
 deploy/docs/reference/PROTOCOL.md, which specifies the protocol and proves its safety.
 
 The inputs are the public methods, which take the time in milliseconds since the Unix epoch. The resulting work
-accumulates in `Replica.out`, and the caller collects it with `take_output`. The caller must persist first, then send,
+accumulates until the caller collects it with `take_output` and `take_announced`. It must persist first, then send,
 and then notify clients. State with a common lifetime is one object, which is replaced rather than cleared: `_View` at
 each view change, and `_Round` also at each commit.
 """

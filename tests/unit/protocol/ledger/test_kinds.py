@@ -76,7 +76,7 @@ def test_proposal_of_each_kind_gets_its_rules(make, kind, expected, monkeypatch)
     assert " ".join(name for name, value in observed.items() if value) == expected
     info = proposal_info(builder.store, builder.store.proposals.row(2))
     received = from_message(to_message(info, voting_pb2.ProposalInfo), ProposalInfo)
-    assert (proposal.kind, received.kind) == (kind, kind)
+    assert proposal.kind is info.kind is received.kind is kind
 
     monkeypatch.delattr(Proposal, "kind")  # The verifier must reach the same result with its own rules.
     verify_export(builder.export(), builder.genesis)
