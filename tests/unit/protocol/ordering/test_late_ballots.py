@@ -50,7 +50,7 @@ def test_coordinator_with_late_ballots_of_every_voter_still_waits_for_the_votes_
     for host in world.hosts.values():
         vote = Vote("0" * 64, "approve", late=True)
         ballot = SignedBallot.by(
-            host.voter, world.core(world.names.index(host.voter))._key, core.genesis.cluster, 0, (vote,)
+            host.voter, world.core(world.names.index(host.voter)).outbox._key, core.genesis.cluster, 0, (vote,)
         )
         with without_version_gate():
             core.replica.submit(core.application.admit(encode(ballot)), now_ms)
