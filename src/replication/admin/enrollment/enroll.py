@@ -149,6 +149,11 @@ def found(
         ),
         predecessor=predecessor,
     )
+    if rules.protocol_version > PROTOCOL_VERSION:
+        raise EnrollmentError(
+            f"The voting rules have protocol_version = {rules.protocol_version}, but this release supports only "
+            f"versions up to {PROTOCOL_VERSION}. Remove that key, or install the newer release."
+        )
     if predecessor is not None:
         try:
             rules.require_satisfiable([voter.id for voter in founders.voters])

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from acp_harness.bench import percentile
+from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.enrollment.addresses import pick_free_ports, plan_addresses, plan_metrics
 from replication.admin.enrollment.provision import CLIENT_ROLES, list_node_dirs, provision_cluster
 from replication.admin.errors import ClusterPlanError
@@ -308,3 +309,11 @@ def test_foreground_up_command_stops_publisher_when_nodes_exit(tmp_path: Path) -
     with StoppableRunner() as runner:
         keep_running(LocalCluster([node_dir], {node_dir: publisher}), runner)
     assert publisher.returncode is not None
+
+
+def test_init_with_a_protocol_version_that_no_node_could_run_creates_nothing(tmp_path, capsys):
+    rules = tmp_path / "rules.toml"
+    rules.write_text(f"protocol_version = {PROTOCOL_VERSION + 1}")
+    assert main(["init", str(tmp_path / "cluster"), "--rules", str(rules)]) != ExitCode.OK
+    assert "protocol_version" in capsys.readouterr().err
+    assert list(tmp_path.iterdir()) == [rules]
