@@ -136,7 +136,10 @@ def expand(paths: Sequence[Path], genesis: Genesis, warn: Callable[[str], None])
     for path in paths:
         if path.is_dir():
             if not (found := archives_in([path], genesis, warn)):
-                raise CallerError(f"{path} contains no archives. Specify the directory with the .jsonl.gz files.")
+                raise CallerError(
+                    f"{path} has no archive under the name that a node gave it. Specify another directory, or list "
+                    "the files."
+                )
             archives.update(found)
         elif path.is_file():
             with naming(path):

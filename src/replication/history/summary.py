@@ -137,6 +137,11 @@ class ProposalHistory:
         return self.is_applied or any(receipt.outcome == "succeeded" for receipt in self.receipts)
 
     @property
+    def is_skipped(self) -> bool:
+        """Whether the proposal is an approved change that the ledger did not apply, because it had become invalid."""
+        return self.action == GOVERNANCE and self.state == "approved" and not self.is_applied
+
+    @property
     def is_unconfirmed(self) -> bool:
         """Whether the proposal was approved and still needs a successful receipt. Governance changes never do.
 

@@ -66,6 +66,7 @@ def check(data, log, *, is_whole):
             continue
         finished = log.finished[history.id]
         assert history.state == ("expired" if finished.status == "expired" else finished.decision)
+        assert not history.is_skipped or finished.status == "decided"
         assert not history.is_confirmed or finished.status == "executed"
         if is_whole:
             assert history.is_confirmed == (finished.status == "executed")

@@ -114,6 +114,7 @@ def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
         "median time": milliseconds(data.median_ms),
         "coordinator changes": len(data.view_changes),
         "governance changes": len(data.changes),
+        "skipped changes": ", ".join(item.id for item in data.proposals if item.is_skipped) or None,
         "equivocating voters": ", ".join(sorted({item.actor for item in data.equivocations})) or "none",
         "findings": None if report_input.findings is None else len(report_input.findings),
     }

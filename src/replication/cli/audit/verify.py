@@ -125,6 +125,7 @@ def verify(
             if proof is not None:
                 known.require_proven(proof.commit.record.header)
         return result
+    require(bool(content), f"{files[0]} is empty")
     report = verify_certificate(content, trusted, known)
     require(not logs or claimed_block(content).hash in known.confirmed, "the audit log does not have this decision")
     return CommandResult(

@@ -106,6 +106,8 @@ def test_report_does_not_confirm_an_approved_change_that_the_ledger_skipped(tmp_
     document = json.loads(capsys.readouterr().out)
     outcomes = [(item["state"], item["is_applied"], item["confirmed"]) for item in document["proposals"]]
     assert outcomes == [("approved", False, False), ("approved", True, True)]
+    assert main(arguments(tmp_path)) == ExitCode.OK
+    assert "skipped changes prop-0001 " in " ".join(capsys.readouterr().out.lower().replace(":", " ").split())
     [removal] = builder.entries("governance")
     assert document["changes"] == [
         {
@@ -117,3 +119,9 @@ def test_report_does_not_confirm_an_approved_change_that_the_ledger_skipped(tmp_
             "proposal_id": "prop-0002",
         }
     ]
+
+
+def test_verify_names_an_empty_file(exported, tmp_path, capsys):
+    (tmp_path / "nothing.json").touch()
+    code = main(["verify", str(tmp_path / "nothing.json"), "--genesis", str(exported / "genesis.json")])
+    assert (code, "nothing.json is empty" in " ".join(capsys.readouterr().err.split())) == (7, True)
