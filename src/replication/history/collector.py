@@ -7,7 +7,7 @@ from typing import Any
 
 from replication.protocol.schema.audit_chain import Entry
 from replication.protocol.schema.ballots import InclusionProof
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tally import Tally
 from replication.protocol.verify.checkpoint import ExportedBlock, StateLine
 from replication.protocol.verify.errors import read
@@ -59,7 +59,11 @@ class CollectedEntries:
         """Add entries in the order of the log, and the evidence of their proposals."""
         for entry in entries:
             is_earlier = entry.sequence < self.start
-            if is_earlier and isinstance(entry.data, InclusionProof) and entry.data.item.kind is not Kind.TERMINATION:
+            if (
+                is_earlier
+                and isinstance(entry.data, InclusionProof)
+                and entry.data.item.kind is not ProposalKind.TERMINATION
+            ):
                 self._dispensable[entry.proposal_id] = entry.sequence
             if is_earlier and isinstance(entry.data, Tally) and entry.proposal_id in self._dispensable:
                 del self._entries[self._dispensable.pop(entry.proposal_id)]

@@ -23,7 +23,7 @@ from replication.consensus.model import Decision
 from replication.enforcer.permits.objections import OBJECTIONS
 from replication.history.decisions import VerifiedDecision
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.stream import Gap, Record
 from replication.ui.text.calls import render_agent, render_call, render_caller
@@ -224,7 +224,7 @@ def _decision_event(decision: VerifiedDecision, genesis: Genesis) -> Event:
     result = _DECISION_RESULTS[report.decision]
     if report.authorizes:
         result = _APPROVED_RESULTS.get(report.action, result)
-    is_call = decision.proposal.kind is Kind.CALL
+    is_call = decision.proposal.kind is ProposalKind.CALL
     return {
         **_decision_subject(decision, genesis),
         "time": report.time_ms,

@@ -101,7 +101,7 @@ from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.audit_chain import AuditEventType
 from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.restrictions import Restriction, restriction_error
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tool_calls.grants import Grant
@@ -411,7 +411,7 @@ class AsyncClient:
         Raises:
             UndecidedError: There is no decision `GRACE_MS` after the proposal's deadline.
         """
-        if proposal.kind is Kind.RELEASE:  # Send the committed `seen`, which a lagging node could not look up.
+        if proposal.kind is ProposalKind.RELEASE:  # Send the committed `seen`, which a lagging node could not look up.
             request = msgspec.structs.replace(request, seen=proposal.seen, default_seen=None)
         while not proposal.decided:
             try:

@@ -16,7 +16,7 @@ from replication.api.messages.tool_calls.reviews import GrantOffer, VerdictInfo
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.fields import ProposalId, Text
-from replication.protocol.schema.kinds import Kind, kind_of
+from replication.protocol.schema.kinds import ProposalKind, kind_of
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.tool_calls.grants import Grant
@@ -192,7 +192,7 @@ class ProposalInfo(Struct, frozen=True):
     """The votes that came after the decision. They changed nothing, but count toward the voters' agreement."""
 
     @property
-    def kind(self) -> Kind:
+    def kind(self) -> ProposalKind:
         """The kind, whose `name` is HOLD, TERMINATION, RELEASE, TASK, CALL, GRANT, or one of three kinds of change.
 
         Those are EPOCH_CHANGE, APPROVER_CHANGE and CHECKPOINT. A task is an escalation or a custom action.

@@ -42,7 +42,7 @@ from replication.policy.file.tool_rules import compile_rules
 from replication.policy.limits import Limits
 from replication.policy.result import Answer, Evaluation
 from replication.policy.worker import policy_evaluator
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import load_genesis
@@ -191,14 +191,14 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
     newest = deque[str](maxlen=last)
     by_target = defaultdict[str, list[ProposalInfo]](list)
     for listed in client.list_proposals():
-        if listed.kind is not Kind.CALL:  # The audit log lacks the conversation of a tool call.
+        if listed.kind is not ProposalKind.CALL:  # The audit log lacks the conversation of a tool call.
             newest.append(listed.id)
         if listed.action in STATUS_ACTIONS:
             by_target[listed.target].append(listed)
     proposals = [client.get_proposal(id) for id in newest]
     for index, proposal in enumerate(proposals):
         if (
-            proposal.kind is Kind.RELEASE
+            proposal.kind is ProposalKind.RELEASE
         ):  # The policy must see the holds that the release would have ended at the time.
             ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
             proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))

@@ -31,7 +31,7 @@ from replication.cli.common.options import DeviceOption, YesOption, normalize_pr
 from replication.cli.common.output import CommandResult, Verbatim, discard_typed_input, note, prompt
 from replication.cli.decisions.deciders import CATCH_UP_SECONDS, POLL_SECONDS, Choice, Decider, decider_for
 from replication.errors import ConflictError, ReplicationError, ResponseError, UsageError
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
 from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.text import status
@@ -145,7 +145,7 @@ class _ReviewSession:
         """Ask about each call and grant that waits for the user. Calls come first, because they offer their grants."""
         waiting = status.open_by_urgency(self.client.list_proposals("open"))
         documents = []
-        mine = sorted(filter(self._is_waiting, waiting), key=lambda item: item.kind is Kind.GRANT)
+        mine = sorted(filter(self._is_waiting, waiting), key=lambda item: item.kind is ProposalKind.GRANT)
         for listed in mine:
             proposal = self.decider.read(listed.id)
             if not self._is_waiting(proposal):
@@ -175,7 +175,7 @@ class _ReviewSession:
             return f"{proposal.id} is neither a tool call nor a grant. Read it with acp show, and use acp vote."
         if self.choice == "approve" and proposal.evidence is None:
             return f"The node has not fetched the content of {proposal.id} yet, so you cannot review it. Try again."
-        if proposal.kind is Kind.GRANT and (self.ends_ms or self.reason.startswith(ATTACK_MARK)):
+        if proposal.kind is ProposalKind.GRANT and (self.ends_ms or self.reason.startswith(ATTACK_MARK)):
             return f"{proposal.id} is a proposed grant. Omit --until and --attack, which apply only to a call."
         if self.ends_ms and not proposal.grant_offers:
             return (
@@ -190,7 +190,7 @@ class _ReviewSession:
         if grants:
             lines = (concat(f"  until {format_end(grant.ends_ms)}: ", grant_scope(grant)) for grant in grants)
             note("You also grant:", Verbatim(lines))
-        if grants or proposal.kind is Kind.GRANT:
+        if grants or proposal.kind is ProposalKind.GRANT:
             note(GRANT_EFFECT)
         verb = word_for(proposal.action, self.choice).capitalize()
         return _is_yes(f"{verb} {proposal.id} as {', '.join(self.decider.names)}?")

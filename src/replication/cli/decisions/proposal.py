@@ -23,7 +23,7 @@ from replication.cli.common.output import CommandResult, is_stdout_terminal, not
 from replication.errors import NotFoundError, UnavailableError
 from replication.history.files import confirm_early_blocks
 from replication.protocol.errors import OutgrownError
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.verify.certificate import DecisionCertificate, verify_certificate
 from replication.ui.text.status import MAX_LISTED_PROPOSALS, urgency
 
@@ -47,7 +47,7 @@ def list_proposals(
     listed = client.list_proposals("open" if only_open else "", unconfirmed=unconfirmed)
     if only_open:
         return _list_open(client, listed, connection_flags(ctx))
-    proposals = sorted(listed, key=lambda proposal: proposal.kind is Kind.CALL and not proposal.decided)
+    proposals = sorted(listed, key=lambda proposal: proposal.kind is ProposalKind.CALL and not proposal.decided)
     if not unconfirmed and client.audit_entries(0, 1).archived_size:
         note("Archived proposals are not listed. Read one with `acp show ID`, or all with `acp audit report --json`.")
     columns = ("proposal", "action", "target", "result", "votes", "time")
@@ -63,7 +63,8 @@ def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str) -> Co
         return CommandResult([], messages="No proposals are open. See 'acp status' or 'acp --help'.")
     # Lists omit the arguments of tool calls.
     shown = [
-        client.get_proposal(item.id) if item.kind is Kind.CALL else item for item in proposals[:MAX_LISTED_PROPOSALS]
+        client.get_proposal(item.id) if item.kind is ProposalKind.CALL else item
+        for item in proposals[:MAX_LISTED_PROPOSALS]
     ]
     epochs = views.epochs_for(client, *shown)
     first = proposals[0]

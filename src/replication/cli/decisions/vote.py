@@ -29,7 +29,7 @@ from replication.errors import (
     UndecidedError,
     UsageError,
 )
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.status import outlook
 
@@ -102,7 +102,7 @@ def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership,
     """
     # A vote with a mistyped ID must not allow a payment.
     if proposal.tool:
-        kind = "grant" if proposal.kind is Kind.GRANT else "tool call"
+        kind = "grant" if proposal.kind is ProposalKind.GRANT else "tool call"
         raise UsageError(f"{proposal.id} is a {kind}. Use 'acp approve {proposal.id}' or 'acp deny {proposal.id}'.")
     epochs, warnings = check_change(client, proposal)
     if question:

@@ -28,7 +28,7 @@ from replication.errors import ReplicationError
 from replication.node.setup.directory import NodeDirectory
 from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
 from replication.policy.source_files import SourceFiles
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, follow_calls
 from replication.ui.text.agents import call_reason
 from replication.ui.text.calls import render_name
@@ -120,7 +120,7 @@ async def print_pending_calls(directory: Path) -> None:
                 waiting = open_by_urgency([item async for item in client.list_proposals("open")])
                 printed &= {item.id for item in waiting}
                 for item in waiting:
-                    if item.kind is Kind.CALL and item.id not in printed:
+                    if item.kind is ProposalKind.CALL and item.id not in printed:
                         note(*_describe_pending(await client.get_proposal(item.id), directory))
                         printed.add(item.id)
                 async with aclosing(client.watch(size)) as entries:

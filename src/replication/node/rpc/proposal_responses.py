@@ -42,7 +42,7 @@ from replication.protocol.schema.ballots import InclusionProof
 from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.evidence import NO_EVIDENCE, evidence_text
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tally import CountedApproval, Tally, TallyCause
@@ -80,7 +80,7 @@ def _describe_open(store: Store, row: ProposalRow, still_open: OpenProposal, *, 
     proposal = still_open.proposal
     _, ending = still_open.deadline
     # A release ends some of the holds on an agent. Before they approve it, voters must see which holds would remain.
-    holds = _holds_around(store.state, proposal.target) if proposal.kind is Kind.RELEASE else []
+    holds = _holds_around(store.state, proposal.target) if proposal.kind is ProposalKind.RELEASE else []
     return replace(
         _describe(store, row, proposal, still_open.proposed_ms, expires=ending == TallyCause.EXPIRED, listed=listed),
         votes=tuple(_vote_info(vote.voter, vote.vote, vote.entry) for vote in still_open.votes.values()),
@@ -174,7 +174,7 @@ def open_proposals(store: Store, after: int, count: int) -> list[tuple[int, Prop
 
     Pending tool calls come after all other proposals. Checkpoints are omitted, so that no inbox shows them.
     """
-    checkpoints = {item.number for item in store.state.open.values() if item.proposal.kind is Kind.CHECKPOINT}
+    checkpoints = {item.number for item in store.state.open.values() if item.proposal.kind is ProposalKind.CHECKPOINT}
     others = store.proposals.open_rows(after, count + len(checkpoints), permits=False)
     rows = [(row.number, row) for row in others if row.number not in checkpoints][:count]
     calls = store.proposals.open_rows(max(after - FIRST_CALL_POSITION, 0), count - len(rows), permits=True)

@@ -57,7 +57,7 @@ from replication.protocol.schema.commands import Close, Receipt
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.evidence import Disclosure
 from replication.protocol.schema.genesis import Genesis
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import AUTOMATIC_PREFIX, Proposal
 from replication.protocol.schema.restrictions import restriction_error
 from replication.protocol.schema.signatures import Signed
@@ -131,7 +131,7 @@ class VoteService:
             restriction=request.restriction,
             repaired=self._core.application.epoch.repaired,
         )
-        if proposal.kind is Kind.CHECKPOINT:
+        if proposal.kind is ProposalKind.CHECKPOINT:
             raise RequestRejectedError(Reason.GOVERNANCE_REFUSED, AUTOMATIC_CHECKPOINTS)
         if request.action == RELEASE and request.seen is None:
             release = proposal

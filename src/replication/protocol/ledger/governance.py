@@ -32,7 +32,7 @@ from replication.protocol.schema.epochs import (
     apply_change,
 )
 from replication.protocol.schema.evidence import Inline
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 
@@ -65,7 +65,7 @@ def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None
     ignores both and needs only a commit quorum. It frees space in the audit log, so a voter with a large weight, or a
     group that the rules require, could otherwise keep the log full by withholding its approval.
     """
-    if proposal.kind is Kind.CHECKPOINT:
+    if proposal.kind is ProposalKind.CHECKPOINT:
         return epoch.for_checkpoints.poll(proposal.action, proposal.target, proposal.proposer)
     return epoch.poll(proposal.action, proposal.target, proposal.proposer, rules)
 

@@ -17,7 +17,7 @@ from typing import Final
 
 from replication._util.limits import MAX_TEXT
 from replication.protocol.schema.evidence import SaltedDigest
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal, Vote
 
 PAGE_BYTES: Final = 4096
@@ -84,9 +84,9 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
     size = index_bytes(proposal.target)
     if isinstance(proposal.evidence, SaltedDigest):
         size += row_bytes(proposal.evidence.length)
-    if proposal.kind is not Kind.CALL:
+    if proposal.kind is not ProposalKind.CALL:
         size += 3 * row_bytes(len(proposal.line))
-    if proposal.kind is Kind.GRANT:
+    if proposal.kind is ProposalKind.GRANT:
         size += alone_bytes(REVOCATION_ENTRY, n)
     return size + block_bytes(n) if proposal.kind.is_change else size
 

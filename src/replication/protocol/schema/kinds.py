@@ -14,7 +14,7 @@ from replication.consensus.holds import QUARANTINE, RELEASE, RESTRICT
 from replication.protocol.schema.voting_rules import GRANT
 
 
-class Kind(Enum):
+class ProposalKind(Enum):
     """What a proposal asks for. A changed cell of this table needs a new protocol version.
 
     Code that treats the kinds differently in another respect uses `match` and ends with `assert_never`, so that the
@@ -55,19 +55,19 @@ class Kind(Enum):
 
 
 _BY_ACTION: Final = {
-    QUARANTINE: Kind.HOLD,
-    RESTRICT: Kind.HOLD,
-    "terminate": Kind.TERMINATION,
-    RELEASE: Kind.RELEASE,
-    PERMIT: Kind.CALL,
-    GRANT: Kind.GRANT,
+    QUARANTINE: ProposalKind.HOLD,
+    RESTRICT: ProposalKind.HOLD,
+    "terminate": ProposalKind.TERMINATION,
+    RELEASE: ProposalKind.RELEASE,
+    PERMIT: ProposalKind.CALL,
+    GRANT: ProposalKind.GRANT,
 }
 
 
-def kind_of(action: str, change_type: object = None) -> Kind:
+def kind_of(action: str, change_type: object = None) -> ProposalKind:
     """Return the kind of a proposal from its action and, for a governance proposal, the `type` of its change."""
     if action != GOVERNANCE:
-        return _BY_ACTION.get(action, Kind.TASK)
+        return _BY_ACTION.get(action, ProposalKind.TASK)
     if change_type in ("enrollapprover", "removeapprover"):
-        return Kind.APPROVER_CHANGE
-    return Kind.CHECKPOINT if change_type == "checkpoint" else Kind.EPOCH_CHANGE
+        return ProposalKind.APPROVER_CHANGE
+    return ProposalKind.CHECKPOINT if change_type == "checkpoint" else ProposalKind.EPOCH_CHANGE

@@ -11,7 +11,7 @@ from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import Checkpoint, read_checkpoint
 from replication.protocol.schema.evidence import Inline, SaltedDigest, evidence_text
 from replication.protocol.schema.fields import RequestedBy, Requester, Text
-from replication.protocol.schema.kinds import Kind, kind_of
+from replication.protocol.schema.kinds import ProposalKind, kind_of
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.commands import Claim, PendingCall
 from replication.protocol.schema.tool_calls.grants import GrantScope
@@ -95,7 +95,7 @@ class Proposal(Leaf, frozen=True, tag="proposal"):
         return self.call.claim.within(self.requested_by)
 
     @cached
-    def kind(self) -> Kind:
+    def kind(self) -> ProposalKind:
         """What the proposal asks for, which selects the rules that apply to it."""
         change = (self.checkpoint or self.approver_change) if self.action == GOVERNANCE else None
         return kind_of(self.action, change and type_tag(type(change)))

@@ -53,7 +53,7 @@ from replication.api.messages.voting import (
 from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.histories import Histories
 from replication.ui.text.describe import Description, describe_proposal
@@ -262,7 +262,7 @@ class ConsoleCache:
         """
         self._forget_old_calls()
         calls = {item.digest: self._calls[item.digest] for item in proposals if item.digest in self._calls}
-        missing = [item for item in proposals if item.kind is Kind.CALL and item.digest not in calls]
+        missing = [item for item in proposals if item.kind is ProposalKind.CALL and item.digest not in calls]
         await wait_at_most(CALL_READ_SECONDS, asyncio.gather(*(self._read_call(item, calls) for item in missing)))
         return [
             structs.replace(item, evidence=call.evidence, verdicts=call.verdicts, grant_offers=call.grant_offers)

@@ -14,7 +14,7 @@ from agent_consensus.formats.names import account_of, lineage
 from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
 from replication.api.messages.voting import ProposalInfo
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.review import kind_of
 from replication.ui.text.status import urgency
@@ -77,9 +77,11 @@ async def read_page(
     agent with the fewest calls is at the top. Tool calls never push another proposal off a page.
     """
     urgent = sorted(cache.open, key=urgency)
-    calls = [item for item in urgent if item.kind is Kind.CALL and wanted.matches_names(item)]
+    calls = [item for item in urgent if item.kind is ProposalKind.CALL and wanted.matches_names(item)]
     ordered = [
-        *sorted((item for item in urgent if item.kind is not Kind.CALL), key=lambda item: not awaits_vote(item)),
+        *sorted(
+            (item for item in urgent if item.kind is not ProposalKind.CALL), key=lambda item: not awaits_vote(item)
+        ),
         # Interleave the calls by agent, and then by enforcement point, which is a call's `requested_by`.
         *in_turns(in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
         *(call for call in calls if not awaits_vote(call)),
@@ -95,8 +97,8 @@ async def read_page(
             rows.append(item)
     waiting = [item for item in rows if awaits_vote(item)]
     return QueuePage(
-        proposals=[item for item in waiting if item.kind is not Kind.CALL],
-        groups=_by_agent(cache, (item for item in waiting if item.kind is Kind.CALL)),
+        proposals=[item for item in waiting if item.kind is not ProposalKind.CALL],
+        groups=_by_agent(cache, (item for item in waiting if item.kind is ProposalKind.CALL)),
         others=[item for item in rows if not awaits_vote(item)],
         end=end,
         remaining=max(0, len(ordered) - end),

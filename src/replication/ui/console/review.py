@@ -14,7 +14,7 @@ from agent_consensus.formats.arguments import argument_rows
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.quoting import quote
 from replication.api.messages.voting import ProposalInfo
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.explanations import FindingRecord
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console
@@ -73,6 +73,6 @@ async def load_review(console: Console, proposal: ProposalInfo) -> Review | None
 
 def kind_of(cache: ConsoleCache, proposal: ProposalInfo) -> ReviewKind:
     """Return why a proposal waits for a human. Only what f + 1 voters signed counts."""
-    if proposal.kind is not Kind.CALL:
+    if proposal.kind is not ProposalKind.CALL:
         return ReviewKind.PROPOSAL
     return collect_grounds(proposal.verdicts, cache.max_faulty)[0].kind

@@ -23,7 +23,7 @@ from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import BLOCKING_ACTIONS
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.activity.seen import SeenReader
 from replication.ui.console.cache import ConsoleCache
@@ -111,7 +111,7 @@ def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms:
             (rules.window_ms(ProposalAction.QUARANTINE), rules.expiry_ms(ProposalAction.QUARANTINE), MAX_LIFETIME_MS),
         )
     )
-    released_up_to = max((item.seen for item in proposals if item.kind is Kind.RELEASE), default=0)
+    released_up_to = max((item.seen for item in proposals if item.kind is ProposalKind.RELEASE), default=0)
     usable = (
         item
         for item in proposals

@@ -29,7 +29,7 @@ from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.explanations import FindingRecord
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.calls import (
@@ -317,7 +317,7 @@ class NotificationBuilder:
 
     def _reasons(self, proposal: ProposalInfo, membership: Membership | None) -> Iterator[str]:
         """Say why a call needs approval. A finding that at most f voters signed could be an attacker's text."""
-        if proposal.kind is not Kind.CALL:
+        if proposal.kind is not ProposalKind.CALL:
             return
         max_faulty = max_byzantine_faults(len(membership.voters)) if membership else len(proposal.verdicts)
         grounds, _ = collect_grounds(proposal.verdicts, max_faulty)
@@ -408,7 +408,7 @@ def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
     if proposal.kind.is_change:
         return _shorten(description.headline)
     target = _shorten(describe_target(proposal.target, chat=True)) if proposal.target else ""
-    if proposal.kind is Kind.CALL:
+    if proposal.kind is ProposalKind.CALL:
         return f"{_name(description.call.tool) if description.call else 'a tool call'} by {target}"
     if proposal.grant is not None:
         return f"grant a value in {_name(proposal.grant.tool)} for {target}"

@@ -38,7 +38,7 @@ from replication.api.client.config import genesis_of
 from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ProposalInfo
 from replication.errors import NotFoundError, OperatorError, ReplicationError, UsageError
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.activity.voters import VoterPanel
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
@@ -223,7 +223,7 @@ class Notifier:
                 continue
             if (proposal := await self._fetch_tracked(subject)) is None:
                 continue
-            if proposal.kind is Kind.CALL:
+            if proposal.kind is ProposalKind.CALL:
                 self._call_ids.add(subject)
             else:
                 proposals[subject] = proposal
@@ -269,7 +269,7 @@ class Notifier:
     async def _list_without_calls(self, voter: str) -> dict[str, ProposalInfo]:
         proposals = {}
         async for item in self._client.list_proposals("open", node=voter):
-            if item.kind is Kind.CALL:  # All remaining items are tool calls.
+            if item.kind is ProposalKind.CALL:  # All remaining items are tool calls.
                 break
             proposals[self._subject(item.id)] = item
         return proposals
@@ -280,7 +280,7 @@ class Notifier:
 
     async def _list_calls(self, voter: str) -> dict[str, ProposalInfo]:
         items = self._client.list_proposals("open", node=voter)
-        return {self._subject(item.id): item async for item in items if item.kind is Kind.CALL}
+        return {self._subject(item.id): item async for item in items if item.kind is ProposalKind.CALL}
 
     def _subject(self, proposal_id: str) -> str:
         """Return the name under which a proposal is tracked, such as `prop-0007`, or `prop-0007.3` after a restore.

@@ -33,7 +33,7 @@ from replication.protocol.schema.epochs import (
     UpdateRules,
     Voter,
 )
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.grants import Grant, GrantScope
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
@@ -86,7 +86,7 @@ def describe_proposal(proposal: ProposalInfo, epochs: EpochChain | None = None) 
     A governance change is compared with the epoch in which it was decided, or with the latest epoch while it is open.
     """
     parts = proposal.action, proposal.target, proposal.evidence
-    if proposal.kind is Kind.RELEASE and not proposal.decided:
+    if proposal.kind is ProposalKind.RELEASE and not proposal.decided:
         return replace(describe(*parts), detail=f"ends {summarize(proposal.ends)}")
     if proposal.grant is not None:
         return describe_grant(proposal.grant)

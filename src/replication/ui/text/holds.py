@@ -17,7 +17,7 @@ from replication._util.shell import shell_quote
 from replication.api.messages.agents import HoldInfo
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.text.calls import render_restriction
 
 MAX_NAMED: Final = 3
@@ -60,7 +60,7 @@ def ended_holds(proposal: ProposalInfo) -> list[str]:
 
     An open release has one line for each hold. An approved release has one summary line from `release_scope`.
     """
-    if proposal.kind is not Kind.RELEASE:
+    if proposal.kind is not ProposalKind.RELEASE:
         return []
     if proposal.decided:
         return [release_scope(proposal.seen)] if proposal.approved else []

@@ -26,7 +26,7 @@ from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import Decision, ProposalStatus
 from replication.policy.approvers import groups_for
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.status_list import count_trust_domains
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
@@ -297,7 +297,7 @@ def outcome_at_deadline(proposal: ProposalInfo) -> str:
 
 
 def _noun(proposal: ProposalInfo) -> str:
-    return "call" if proposal.kind is Kind.CALL else "proposal"
+    return "call" if proposal.kind is ProposalKind.CALL else "proposal"
 
 
 def no_quorum_reason(tally: TallyInfo) -> str:
@@ -371,11 +371,11 @@ def is_executed(proposal: ProposalInfo) -> bool | None:
     itself. It is also None for a grant, and for a tool call, because the audit log does not show whether the tool ran.
     """
     match proposal.kind:
-        case Kind.CALL | Kind.GRANT:
+        case ProposalKind.CALL | ProposalKind.GRANT:
             return None
-        case Kind.EPOCH_CHANGE | Kind.APPROVER_CHANGE | Kind.CHECKPOINT:
+        case ProposalKind.EPOCH_CHANGE | ProposalKind.APPROVER_CHANGE | ProposalKind.CHECKPOINT:
             return False if is_superseded(proposal) else None
-        case Kind.HOLD | Kind.TERMINATION | Kind.RELEASE | Kind.TASK:
+        case ProposalKind.HOLD | ProposalKind.TERMINATION | ProposalKind.RELEASE | ProposalKind.TASK:
             return proposal.status is ProposalStatus.EXECUTED if proposal.approved else None
         case _:
             assert_never(proposal.kind)

@@ -16,7 +16,7 @@ from replication.consensus.approval import ApprovalRules
 from replication.node.rpc.proposal_responses import proposal_info
 from replication.protocol.ledger.admission import read_command
 from replication.protocol.schema.epochs import Add
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.status_list import PendingAction
 from replication.v1 import voting_pb2
@@ -30,26 +30,26 @@ def change(make):
 
 
 CASES = {
-    "quarantine": (lambda builder: builder.proposal("quarantine"), Kind.HOLD, "early late lock executed"),
-    "restrict": (lambda builder: builder.proposal("restrict"), Kind.HOLD, "early late lock executed"),
-    "terminate": (lambda builder: builder.proposal("terminate"), Kind.TERMINATION, "early late lock executor"),
-    "release": (lambda builder: builder.proposal("release"), Kind.RELEASE, "late lock executed"),
-    "escalate": (lambda builder: builder.proposal("escalate"), Kind.TASK, "early late lock executor"),
-    "custom": (lambda builder: builder.proposal("deploy"), Kind.TASK, "early late lock executor"),
-    "call": (lambda builder: builder.pending_call(builder.request()), Kind.CALL, "executed"),
-    "grant": (lambda builder: builder.grant(), Kind.GRANT, "executed"),
-    "voter": (change(lambda builder: Add(builder.voter("x1"))), Kind.EPOCH_CHANGE, "lock applied"),
+    "quarantine": (lambda builder: builder.proposal("quarantine"), ProposalKind.HOLD, "early late lock executed"),
+    "restrict": (lambda builder: builder.proposal("restrict"), ProposalKind.HOLD, "early late lock executed"),
+    "terminate": (lambda builder: builder.proposal("terminate"), ProposalKind.TERMINATION, "early late lock executor"),
+    "release": (lambda builder: builder.proposal("release"), ProposalKind.RELEASE, "late lock executed"),
+    "escalate": (lambda builder: builder.proposal("escalate"), ProposalKind.TASK, "early late lock executor"),
+    "custom": (lambda builder: builder.proposal("deploy"), ProposalKind.TASK, "early late lock executor"),
+    "call": (lambda builder: builder.pending_call(builder.request()), ProposalKind.CALL, "executed"),
+    "grant": (lambda builder: builder.grant(), ProposalKind.GRANT, "executed"),
+    "voter": (change(lambda builder: Add(builder.voter("x1"))), ProposalKind.EPOCH_CHANGE, "lock applied"),
     "approver": (
         change(lambda builder: Phone(builder.genesis.cluster, "anna", key=FastKey).enrollment),
-        Kind.APPROVER_CHANGE,
+        ProposalKind.APPROVER_CHANGE,
         "lock executed",
     ),
-    "checkpoint": (change(lambda builder: prepare(builder.store)), Kind.CHECKPOINT, "lock applied"),
+    "checkpoint": (change(lambda builder: prepare(builder.store)), ProposalKind.CHECKPOINT, "lock applied"),
 }
 
 
 def test_cases_cover_every_kind():
-    assert {kind for _, kind, _ in CASES.values()} == set(Kind)
+    assert {kind for _, kind, _ in CASES.values()} == set(ProposalKind)
 
 
 @pytest.mark.parametrize(("make", "kind", "expected"), CASES.values(), ids=CASES)

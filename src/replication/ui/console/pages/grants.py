@@ -19,7 +19,7 @@ from replication._util.limits import parse_proposal_id
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
 from replication.api.messages.voting import ProposalInfo
 from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.grants import MAX_GRANT_DAYS
 from replication.ui.console import offers
 from replication.ui.console.cache import INBOX_PAGE_SIZE
@@ -58,7 +58,7 @@ async def _page(console: Console, request: Request) -> Response:
     after = int(position[0]) if position else 0
     page = await console.cache.ask(ListGrantsRequest(after, PAGE_SIZE))
     granted = {item.proposal_id for item in page.items}
-    proposed = [item for item in console.cache.open if item.kind is Kind.GRANT and item.id not in granted]
+    proposed = [item for item in console.cache.open if item.kind is ProposalKind.GRANT and item.id not in granted]
     return console.render(
         request,
         "grants.html",

@@ -18,7 +18,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from replication.api.messages.voting import ProposalInfo
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
 from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE
@@ -40,7 +40,7 @@ async def _vote(console: Console, request: Request) -> Response:
     """Vote on the `calls` of a form, and serve the Inbox with the result for each call."""
     form = await console.read_form(request)
     calls = [
-        item if item.kind is Kind.CALL else await console.find_proposal(item.id)  # A vote needs the evidence.
+        item if item.kind is ProposalKind.CALL else await console.find_proposal(item.id)  # A vote needs the evidence.
         for item in await _find_calls(console, form.get("calls", "").split())
     ]
     await console.read_form(request)  # The node's response may have revealed a restore, which expires the form.
@@ -69,7 +69,7 @@ async def _page(
     shown = await _find_calls(console, opened or preview[:1])
     if len(shown) == 1 and not shown[0].decided and not cache.read_error:
         shown = [await cache.reread(shown[0])]  # Lists omit the evidence, and cached grant offers go out of date.
-    calls = [item for item in cache.open if item.kind is Kind.CALL]
+    calls = [item for item in cache.open if item.kind is ProposalKind.CALL]
     return console.render(
         request,
         "inbox.html",
@@ -83,7 +83,9 @@ async def _page(
         is_opened=bool(opened),
         ballots=[ballot_for(console, user, call) for call in shown],
         reviews=await _reviews(console, shown) if are_identical(shown) else [],
-        stop=await load_stop(console, user, shown[0]) if len(shown) == 1 and shown[0].kind is Kind.CALL else None,
+        stop=await load_stop(console, user, shown[0])
+        if len(shown) == 1 and shown[0].kind is ProposalKind.CALL
+        else None,
         identical=identical_to(shown[0], page.calls) if len(shown) == 1 else [],
         following=_following(waiting, shown),
         results=results,
@@ -98,7 +100,7 @@ async def _find_calls(console: Console, proposal_ids: Iterable[str]) -> list[Pro
         raise HTTPException(400, f"You selected {len(names)} calls. Select at most {INBOX_PAGE_SIZE}.")
     listed = {item.id: item for item in console.cache.open}
     calls = [listed.get(name) or await console.find_proposal(name) for name in names]
-    if len(calls) > 1 and any(call.kind is not Kind.CALL for call in calls):
+    if len(calls) > 1 and any(call.kind is not ProposalKind.CALL for call in calls):
         raise HTTPException(400, "Only tool calls can be decided together. Open any other proposal by itself.")
     return await console.cache.with_calls(calls)
 
@@ -125,7 +127,7 @@ def _after_vote(waiting: Sequence[ProposalInfo], results: Sequence[VoteResult], 
 def _following(waiting: Sequence[ProposalInfo], shown: Sequence[ProposalInfo]) -> str:
     """Return the ID of the row below the displayed ones, or else of the top one, or "". Tool calls come first."""
     displayed = {call.id for call in shown}
-    has_other_calls = any(item.kind is Kind.CALL and item.id not in displayed for item in waiting)
-    rows = [item.id for item in waiting if (item.kind is Kind.CALL) == has_other_calls]
+    has_other_calls = any(item.kind is ProposalKind.CALL and item.id not in displayed for item in waiting)
+    rows = [item.id for item in waiting if (item.kind is ProposalKind.CALL) == has_other_calls]
     last = max((index for index, name in enumerate(rows) if name in displayed), default=0)
     return next((name for name in rows[last:] + rows[:last] if name not in displayed), "")

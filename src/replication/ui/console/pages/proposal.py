@@ -19,7 +19,7 @@ from starlette.routing import Route
 from replication._util.times import host_time_ms
 from replication.api.messages.voting import ProposalInfo, ProposalPage
 from replication.consensus.model import VoteValue
-from replication.protocol.schema.kinds import Kind
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
@@ -70,7 +70,7 @@ async def _page(console: Console, request: Request) -> Response:
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
-        stop=await load_stop(console, user, proposal) if proposal.kind is Kind.CALL else None,
+        stop=await load_stop(console, user, proposal) if proposal.kind is ProposalKind.CALL else None,
         steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
     )
 
