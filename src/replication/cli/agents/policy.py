@@ -197,9 +197,8 @@ def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -
             by_target[listed.target].append(listed)
     proposals = [client.get_proposal(id) for id in newest]
     for index, proposal in enumerate(proposals):
-        if (
-            proposal.kind is ProposalKind.RELEASE
-        ):  # The policy must see the holds that the release would have ended at the time.
+        # The policy must see the holds that the release would have ended at the time.
+        if proposal.kind is ProposalKind.RELEASE:
             ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
             proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
     voting = client.epoch().voting
