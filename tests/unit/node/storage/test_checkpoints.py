@@ -442,6 +442,17 @@ def test_state_that_the_first_voter_approves_alone_after_growth_is_rejected(tric
         verify_export([encode(first), *lines], genuine.genesis, known)
 
 
+def test_state_whose_approval_precedes_its_checkpoint_is_rejected(builder):
+    archive_all(builder)
+    approval, *content = state_of(builder)
+    forger = LedgerBuilder()
+    forger.change(decode(approval, EpochProof).checkpoint)
+    store = new_store(builder)
+    installer = Installer(store, EpochChain(builder.genesis), store.chain.head()[0])
+    with pytest.raises(VerificationError):
+        installer.add([encode(next_checkpoint(forger.store)), *content])
+
+
 def test_state_that_ends_before_the_block_of_its_checkpoint_is_rejected(builder: LedgerBuilder) -> None:
     archive_all(builder)
     approval, *content = state_of(builder)
