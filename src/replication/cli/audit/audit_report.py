@@ -135,7 +135,7 @@ def _render_summary(report_input: ReportInput) -> Sequence[RenderableType]:
 
 
 def _document(report_input: ReportInput) -> dict[str, object]:
-    """Return the report as a JSON object."""
+    """Return the report as a JSON object, in which an unknown value is null."""
     data = report_input.data
     return {
         "name": report_input.name,
@@ -152,7 +152,7 @@ def _document(report_input: ReportInput) -> dict[str, object]:
             {
                 **to_builtins(proposal, enc_hook=plain_string),
                 "confirmed": proposal.is_confirmed,
-                "missing": report_input.missing.get(proposal.id, ()),
+                "missing": report_input.missing.get(proposal.id, None if proposal.state == "open" else ()),
             }
             for proposal in data.proposals
         ],
@@ -168,7 +168,10 @@ def _document(report_input: ReportInput) -> dict[str, object]:
             }
             for voter in data.voters
         ],
-        "agreement": data.agreement,
+        "agreement": {
+            voter: {other: rate if data.common(voter, other) else None for other, rate in rates.items()}
+            for voter, rates in data.agreement.items()
+        },
         "blocs": data.blocs,
         "view_changes": list(map(_event_document, data.view_changes)),
         "changes": list(map(_event_document, data.changes)),

@@ -125,3 +125,16 @@ def test_verify_names_an_empty_file(exported, tmp_path, capsys):
     (tmp_path / "nothing.json").touch()
     code = main(["verify", str(tmp_path / "nothing.json"), "--genesis", str(exported / "genesis.json")])
     assert (code, "nothing.json is empty" in " ".join(capsys.readouterr().err.split())) == (7, True)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_report_gives_null_for_what_an_export_does_not_show(tmp_path, capsys):
+    builder = LedgerBuilder()
+    decided, still_open = builder.proposal(), builder.proposal(target="agent-8")
+    builder.block(builder.batch(decided, still_open), *builder.votes(decided, approve="m1 m2 m3"))
+    (tmp_path / "genesis.json").write_bytes(builder.genesis.raw)
+    (tmp_path / "record.jsonl").write_bytes(b"".join(builder.export()))
+    assert main(arguments(tmp_path, "--json")) == ExitCode.OK
+    document = json.loads(capsys.readouterr().out)
+    assert [item["missing"] for item in document["proposals"]] == [[], None]
+    assert (document["agreement"]["m1"]["m2"], document["agreement"]["m1"]["m4"]) == (1.0, None)
