@@ -7,6 +7,7 @@ status list.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import gzip
 import os
 import random
@@ -300,6 +301,26 @@ def test_sync_rejects_status_list_signed_by_retired_keys(host: Host, knows_by: s
     assert (host.pull(genuine), host.status()) == ("", "quarantined")
 
 
+def test_sync_with_an_emptied_cache_still_rejects_retired_keys(
+    host: Host, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
+    home = tmp_path_factory.mktemp("home")
+    (home / "genesis.json").write_bytes(host.builder.genesis.raw)
+    host.builder.genesis = dataclasses.replace(host.builder.genesis, homes=(str(home),))
+    host.restart()
+    host.builder.change(Remove("m5"))
+    genuine = host.publish("quarantine agent-7")
+    host.pull(genuine)
+    for path in host.directory.iterdir():
+        path.unlink()
+    host.restart()
+    attacker = LedgerBuilder(5)
+    attacker.block()
+    assert (bool(host.pull(build_status_list_files(attacker))), host.status()) == (True, UNVERIFIABLE)
+    assert (host.pull(genuine), host.status()) == ("", "quarantined")
+
+
 def test_sync_rejects_fork_of_pinned_epoch(host: Host) -> None:
     """The retired keys make the same voter change in a history without the quarantine. No new key signs."""
     attacker = LedgerBuilder(5)
@@ -398,7 +419,7 @@ def test_earlier_http_error_does_not_hide_epoch_mismatch_in_log(host: Host, capl
             task = asyncio.create_task(host.sync.run(lambda: [source]))
             await eventually(lambda: "HTTP 404" in caplog.text)
             mirror.files = host.publish()
-            await eventually(lambda: "do not lead to --epoch 1:" in caplog.text)
+            await eventually(lambda: "do not lead to epoch 1:" in caplog.text)
             task.cancel()
             await asyncio.wait([task])
 
