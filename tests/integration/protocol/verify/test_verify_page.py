@@ -460,3 +460,17 @@ def test_verify_page_matches_python_verifier_after_a_clock_repair(page: Page, mo
     texts = certificates(builder)
     decisions = ["no_quorum", "approved", "approved", ""]
     assert page(builder, texts)[0] == [python_decision(builder, text) for text in texts] == decisions
+
+
+@pytest.mark.parametrize(("voters", "version", "needed"), [(3, 3, 2), (3, 4, 3), (4, 4, 3), (6, 3, 4), (6, 4, 5)])
+def test_verify_page_requires_the_signatures_of_the_epochs_own_protocol_version(page, voters, version, needed):
+    builder = LedgerBuilder(voters, key=real_key, rules=ClusterRules(protocol_version=version))
+    proposal = builder.proposal("terminate")
+    approvers = builder.epoch.ids[: builder.epoch.verdict_quorum]
+    builder.block(builder.batch(proposal), *builder.votes(proposal, " ".join(approvers)))
+    [text] = certificates(builder)
+    short = json.loads(text)
+    assert len(short["commit"]["signatures"]) == needed
+    short["commit"]["signatures"].popitem()
+    texts = [text, encode(short).decode()]
+    assert page(builder, texts)[0] == [python_decision(builder, item) for item in texts] == ["approved", ""]
