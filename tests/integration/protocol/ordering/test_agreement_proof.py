@@ -12,7 +12,8 @@ Before changing which statements may be signed, or which state must survive a cr
 The last part adds head attestations and real time. It proves that an attested block was the newest block at the
 attested time, up to the maximum clock skew.
 
-The proof does not cover liveness or epoch changes. Each epoch is a separate history on top of an agreed block.
+The proof does not cover liveness. Each epoch is a separate history on top of an agreed block, and the size of a quorum
+matters only to the first rule, which `test_membership_proof.py` proves for every protocol version and across epochs.
 """
 
 from __future__ import annotations
