@@ -234,7 +234,6 @@ def _slow(rng: random.Random, scenario: Scenario) -> Scenario:
         syncs_ms=times_ms(longest_ms),
         paced=4,
         window_ms=3_600_000,
-        max_backoff=6,
         proposals=0,
         max_events=1_000_000,
     )
