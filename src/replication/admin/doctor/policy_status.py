@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
-from replication.api.messages.cluster import PolicyInfo
+from replication.api.messages.cluster import WITHHELD, PolicyInfo
 
 MAX_NAME_CHARACTERS: Final = 40
 MAX_ERROR_CHARACTERS: Final = 600
@@ -69,8 +69,11 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
             "The node tries again while a proposal is open. Restore the service that the voter asks, or correct the "
             "policy and run acp policy reload. To decide now, use acp vote."
         )
+        message = f"no vote on {ids[0]}{others}, because {describe_failure(error)}"
         problems.append(
-            PolicyProblem(ERRORS, f"no vote on {ids[0]}{others}, because {describe_failure(error)}", advice)
+            PolicyProblem("approval withheld", message, "Start or upgrade those voters, or withdraw the proposal.")
+            if error.startswith(WITHHELD)
+            else PolicyProblem(ERRORS, message, advice)
         )
     if policy.recent_errors and all(item.error != policy.last_error for item in policy.failed_votes):
         message = (

@@ -119,6 +119,10 @@ class Backlog(Struct, frozen=True):
     oldest_ms: int = 0
 
 
+WITHHELD: Final = "holds back its approval: "
+"""The start of `FailedVote.error` if the policy approves a change that would leave the cluster without a quorum."""
+
+
 class FailedVote(Struct, frozen=True):
     """A proposal that lacks a node's vote because the node's policy has failed on it."""
 

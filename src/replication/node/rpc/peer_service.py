@@ -133,6 +133,7 @@ class PeerService:
         if not key:
             await self._receive_unverified(sender, aiter(envelopes), context)
             return peer_pb2.ExchangeResponse()
+        self._driver.core.greeted(sender, decode(hello, Hello).version)
         task = asyncio.current_task()
         if task is None:
             raise InvariantError("The gRPC handler is not running in an asyncio task")

@@ -53,7 +53,8 @@ def change_bytes(proposal: Proposal) -> bytes:
     return bytes(cast("Inline", proposal.evidence).text)
 
 
-def _read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveApprover:
+def read_change(proposal: Proposal) -> Approvable | EnrollApprover | RemoveApprover:
+    """Return the change in a governance proposal, or raise `MalformedError`."""
     # mypy rejects unions here.
     return decode(change_bytes(proposal), Approvable | EnrollApprover | RemoveApprover)  # type: ignore[arg-type,no-any-return]
 
@@ -80,7 +81,7 @@ def subjects_of(proposal: Proposal) -> set[str]:
     """
     if not proposal.kind.is_change:
         return set()
-    match change := _read_change(proposal):
+    match change := read_change(proposal):
         case EnrollApprover() | RemoveApprover():
             return {APPROVER + change.approver}
         case Add(added) | AddExecutor(added):
@@ -97,10 +98,18 @@ def subjects_of(proposal: Proposal) -> set[str]:
             return {_CLOCK_SUBJECT}
 
 
+def can_stall(epoch: Epoch, proposal: Proposal) -> bool:
+    """Return whether a committed proposal removes a voter or raises the protocol version, which can cost the quorum."""
+    change = read_change(proposal) if proposal.kind is ProposalKind.EPOCH_CHANGE else None
+    if isinstance(change, UpdateRules):
+        return change.rules.protocol_version > epoch.rules.protocol_version
+    return isinstance(change, Remove) and change.id in epoch
+
+
 def change_error(state: State, proposal: Proposal) -> str | None:
     """Return the reason why the change in a governance proposal cannot be applied now, or None. Never raises."""
     try:
-        change = _read_change(proposal)
+        change = read_change(proposal)
         # Proposal lists show only the target, so the target must name the affected approver.
         if isinstance(change, EnrollApprover | RemoveApprover) and proposal.target != change.approver:
             return f"the change affects approver {change.approver}, so the proposal's target must be {change.approver}"
@@ -135,7 +144,7 @@ def shrinking_error(state: State, proposal: Proposal) -> str | None:
     Each voter has a *reserve*, a part of the audit log for urgent proposals. Half of the proposer's reserve must stay
     free, so that the voter can still propose a checkpoint, which frees space.
     """
-    change = _read_change(proposal)
+    change = read_change(proposal)
     if not isinstance(change, UpdateRules) or change.rules.audit_log_mib >= state.epoch.rules.audit_log_mib:
         return None
     size_mib = change.rules.audit_log_mib
