@@ -20,6 +20,7 @@ from itertools import combinations
 from typing import Final, TypeVar
 
 from replication._util.grouping import group_by_key
+from replication._util.limits import PROTOCOL_VERSION
 from replication._util.plural import pluralize
 from replication.admin.doctor.groups import blocked_groups
 from replication.api.client.config import ClientConfig, followed_files
@@ -38,6 +39,7 @@ from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.crypto.pki import expiry, lifetime, verified_path
 from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.growth import join_obstacle
 from replication.protocol.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
@@ -240,7 +242,8 @@ def diagnose(observed: Observations) -> list[DoctorFinding]:
             *_check_storage(observed),
             *_check_revocation_lists(observed),
             *_check_nodes(observed, overview),
-            *_check_membership(observed),
+            *_check_membership(observed, overview),
+            *_check_protocol(observed),
             *_check_audit_logs(observed),
             *_check_activity(observed),
             *_check_vote_concentration(observed, overview.status),
@@ -644,17 +647,34 @@ def _describe_expiry(seconds: float) -> str:
     return f"expires in {describe_seconds(seconds)}" if seconds > 0 else f"expired {describe_seconds(-seconds)} ago"
 
 
-def _check_membership(observed: Observations) -> Iterator[DoctorFinding]:
+def _check_protocol(observed: Observations) -> Iterator[DoctorFinding]:
+    """Name the vote that ends an upgrade."""
+    if observed.rules is not None and (version := observed.rules.protocol_version) < PROTOCOL_VERSION:
+        advice = (
+            f"Once every host runs this release, set protocol_version = {version + 1} in the output of acp admin rules "
+            "show, propose that file with acp admin rules propose, and approve it, as operate/upgrade.md describes."
+        )
+        message = f"the cluster runs protocol version {version}, and this release has version {PROTOCOL_VERSION}"
+        yield DoctorFinding(Severity.NOTE, "cluster", message, advice, kind="protocol-version")
+
+
+def _check_membership(observed: Observations, overview: ClusterOverview) -> Iterator[DoctorFinding]:
     """Report approved voters that have not joined, and voters that equivocated."""
     if observed.membership is None:
         return
+    began = observed.membership.base_height
+    absent = [voter.id for voter in overview.voters if not voter.reachable or voter.height < began]
+    obstacle = "" if observed.epoch is None else join_obstacle(observed.epoch, absent)
     for pending in observed.membership.pending_voters:
+        # Only the voter's own node knows which voters it cannot reach.
+        own = observed.statuses.get(pending.id)
+        reason = obstacle or (own.signing_disabled_reason if own else "")
         yield _warning(
             pending.id,
-            "the voter was approved but has not joined yet",
+            f"the voter was approved but has not joined yet{reason and ': '}{reason}",
             (
-                "The voter joins automatically once its node has caught up, if the cluster has a quorum. To cancel "
-                f"the addition, run: acp admin voters remove {pending.id}"
+                "The voter joins automatically once its node has caught up and reaches the voters. acp doctor on its "
+                f"host says what it waits for. To cancel the addition, run: acp admin voters remove {pending.id}"
             ),
             kind="pending-voter",
         )

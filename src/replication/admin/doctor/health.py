@@ -71,6 +71,8 @@ class ClusterHealth:
     coordinator: str
     view: int
     height: int
+    quorum: int
+    """The number of voters that must sign a block."""
 
     @property
     def max_faulty(self) -> int:
@@ -78,8 +80,8 @@ class ClusterHealth:
         return max_byzantine_faults(len(self.voters))
 
     @property
-    def quorum(self) -> int:
-        """The commit quorum."""
+    def verdict_quorum(self) -> int:
+        """The number of voters that a permit or a critical action needs."""
         return commit_quorum(len(self.voters))
 
     @property
@@ -121,7 +123,8 @@ class ClusterHealth:
         failing = set(self.down).union(*degraded)
         if not self.can_decide or Availability.UNAVAILABLE in impacts:
             return Availability.UNAVAILABLE
-        if Availability.IMPAIRED in impacts or sum(voter.id not in failing for voter in self.voters) < self.quorum:
+        serving = sum(voter.id not in failing for voter in self.voters)
+        if Availability.IMPAIRED in impacts or serving < self.verdict_quorum:
             return Availability.IMPAIRED
         is_healthy = self.healthy == len(self.voters) and not any(finding.is_serious for finding in findings)
         return Availability.HEALTHY if is_healthy else Availability.DEGRADED
@@ -141,7 +144,10 @@ def assess(voters: Sequence[str], statuses: Mapping[str, ClusterStatus], faulty:
     conditions = tuple(reports.health_of(voter, is_faulty=voter in faulty) for voter in voters)
     if any(voter.id == coordinator and voter.condition is Condition.UNREACHABLE for voter in conditions):
         coordinator = ""
-    return ClusterHealth(conditions, coordinator, view, reports.height)
+    # The quorum depends on the cluster's protocol version, and the larger one applies unless most nodes deny it.
+    small, large = commit_quorum(len(voters)), len(voters) - max_byzantine_faults(len(voters))
+    is_small = 2 * sum(status.commit_quorum == small for status in reports.statuses.values()) > len(reports.statuses)
+    return ClusterHealth(conditions, coordinator, view, reports.height, small if is_small else large)
 
 
 class _Reports:

@@ -54,7 +54,7 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
         policies: The policy of each voter that responded. A voter that did not respond is assumed to run every check,
             so that an outage causes no false warning.
         voters: The number of voters.
-        quorum: The commit quorum.
+        quorum: The number of verdicts that a permit needs.
     """
     runners = group_by_key(
         (check, node) for node, policy in sorted(policies.items()) for check in dict.fromkeys(policy.checks)
