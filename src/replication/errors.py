@@ -49,7 +49,6 @@ ReplicationError
 ├── StorageError
 ├── InvariantError
 └── RemoteError
-    ├── CallCancelledError
     ├── ConflictError (also a CallerError)
     ├── DataLossError (also a StorageError)
     ├── DeadlineExceededError
@@ -62,6 +61,7 @@ ReplicationError
     ├── UnauthenticatedError (also an OperatorError)
     │   └── TlsHandshakeError
     ├── UnavailableError
+    │   └── CallCancelledError
     └── UnimplementedError (also an OperatorError)
 ```
 
@@ -329,8 +329,8 @@ class UndecidedError(DeadlineExceededError, reason="UNDECIDED"):
         )
 
 
-class CallCancelledError(RemoteError, reason="CANCELLED"):
-    """The call was canceled by this process or by a node that is shutting down.
+class CallCancelledError(UnavailableError, reason="CANCELLED"):
+    """The call was canceled by a node that is shutting down, and no other node could take it.
 
     Retry the call. For a write, use the same request ID.
     """

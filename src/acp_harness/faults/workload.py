@@ -25,7 +25,6 @@ from replication.api.messages.audit import AuditHead
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import (
-    CallCancelledError,
     DeadlineExceededError,
     InternalServerError,
     RemoteError,
@@ -228,7 +227,6 @@ class Workload:
         except (
             UnavailableError,
             DeadlineExceededError,
-            CallCancelledError,
             InternalServerError,
             ResponseError,
         ) as failure:

@@ -32,7 +32,6 @@ from replication.admin.local.local_cluster import running_pid
 from replication.api.client import Client, ClientConfig
 from replication.api.messages.cluster import PolicyInfo, ReloadPolicyRequest
 from replication.errors import (
-    CallCancelledError,
     CallerError,
     DeadlineExceededError,
     OperatorError,
@@ -268,7 +267,7 @@ def _is_rejection(error: ReplicationError | None) -> bool:
 
 def _is_unanswered(error: ReplicationError) -> bool:
     """Return whether a reload failed because the node did not respond."""
-    return isinstance(error, UnavailableError | DeadlineExceededError | CallCancelledError)
+    return isinstance(error, UnavailableError | DeadlineExceededError)
 
 
 def require_loadable(policy: PolicySettings, node_dir: Path = Path()) -> None:

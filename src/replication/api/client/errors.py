@@ -17,6 +17,7 @@ from grpc_status import rpc_status  # type: ignore[import-untyped]  # ships no t
 
 from replication._util.limits import ERROR_DOMAIN
 from replication.errors import (
+    CallCancelledError,
     ConflictError,
     InternalServerError,
     InvalidArgumentError,
@@ -40,6 +41,7 @@ _TIMEOUT: Final = re.compile("endpoint closing|handshaker shutdown|handshake tim
 _CLASS_BY_STATUS: Final = {subclass.reason: subclass for subclass in RemoteError.__subclasses__()} | {
     "ALREADY_EXISTS": ConflictError,
     "ABORTED": ConflictError,
+    "CANCELLED": CallCancelledError,
     "OUT_OF_RANGE": InvalidArgumentError,
 }
 """The exception class for each gRPC status code. Any other code maps to `InternalServerError`."""

@@ -597,7 +597,6 @@ def exit_code(error: Exception) -> ExitCode:
         remote.UnauthenticatedError: ExitCode.DENIED,
         remote.UnavailableError: ExitCode.UNAVAILABLE,
         remote.DeadlineExceededError: ExitCode.UNAVAILABLE,
-        remote.CallCancelledError: ExitCode.UNAVAILABLE,
         remote.ResourceExhaustedError: ExitCode.UNAVAILABLE,
         ListenError: ExitCode.UNAVAILABLE,
         remote.DataLossError: ExitCode.CORRUPT,

@@ -167,6 +167,12 @@ def test_client_keeps_using_new_node_after_failover(fake: FakeCluster, client: C
     assert called_nodes(fake, "GetProposal") == ["node-2"], "the node that responded is tried first afterward"
 
 
+def test_call_that_a_stopping_node_cancels_goes_to_another_node(fake, client):
+    """A gRPC server that stops cancels the calls that it has received but not begun."""
+    fake.fail_next("Propose", grpc.StatusCode.CANCELLED, node="node-1")
+    assert client.propose("escalate").proposer_id == "node-2"
+
+
 def test_read_from_named_node_does_not_change_preferred_node(fake: FakeCluster, client: Client) -> None:
     client.summary(node="node-3")
     client.survey()
