@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.protocol.checkpoints import archive_all, transfer_state
 from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs, real_key
 from tests.support.protocol.status_lists import build_status_list_files, write_status_list
 
@@ -26,6 +27,7 @@ from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.node.setup.directory import NodeDirectory, open_node_dir
+from replication.node.storage.state_transfer import state_lines
 from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
@@ -131,6 +133,18 @@ def test_restore_keeps_every_hold_and_its_release_ends_only_the_review(site: Sit
     site.lose()
     assert site.restore(site.backup, "--gate", site.gate)[0] == ExitCode.OPERATOR
     assert site.restore(result["backup"], "--gate", site.gate, "--output", "third.backup")[0] == ExitCode.OK
+
+
+def test_restore_of_a_state_without_its_approval_is_refused(site: Site) -> None:
+    with site.running(is_followed=False) as ledger:
+        archive_all(ledger)
+        state = list(state_lines(ledger.store, ledger.store.chain.base.height))
+    transfer_state(site.node_dir, state)
+    site.copy()
+    site.lose()
+    before = site.files()
+    assert site.restore(site.backup, "--yes")[0] == ExitCode.OPERATOR
+    assert site.files() == before
 
 
 @pytest.mark.parametrize("fork_length", [0, 5])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterable
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 from tests.support.protocol.ledger_builder import LedgerBuilder
@@ -14,6 +14,7 @@ from acp_harness.faults.testbed.cluster import FILLER_TARGET, archives_of
 from acp_harness.simulation.signatures import FastKey
 from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.errors import RemoteError
+from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.archives import Archive
 from replication.node.storage.checkpoints import build, prune
 from replication.node.storage.state_transfer import Installer, state_lines
@@ -22,7 +23,7 @@ from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.replica import Replica
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Checkpoint
-from replication.verify import EpochChain
+from replication.verify import EpochChain, load_genesis
 
 ARCHIVING_RULES = replace(DEFAULT_RULES, audit_log_mib=64, checkpoint_interval_ms=1000)
 """Voting rules under which about 50 large proposals make a checkpoint due."""
@@ -62,6 +63,15 @@ def installed(builder: LedgerBuilder, lines: Iterable[bytes] | None = None, stor
     while not installer.is_complete:
         installer.add([next(remaining, b"")])
     return Store.attach(store.database.connection, builder.genesis)
+
+
+def transfer_state(node_dir: NodeDirectory, lines: Iterable[bytes]) -> None:
+    """Give a stopped node the database that it has right after a state transfer, before it fetches any block."""
+    genesis = load_genesis(node_dir.genesis)
+    node_dir.ledger.unlink()
+    Store.create(node_dir.ledger, genesis)
+    with closing(Store.open(node_dir.ledger, genesis)) as store:
+        Installer(store, EpochChain(genesis), store.chain.head()[0]).add(lines)
 
 
 def catch_up(store: Store, builder: LedgerBuilder) -> Store:

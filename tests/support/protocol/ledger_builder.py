@@ -333,7 +333,7 @@ class LedgerBuilder:
 
     def change(self, change: object) -> Proposal:
         """Commit a unanimously approved epoch change."""
-        return self.decide("governance", "", evidence=change)
+        return self.decide("governance", "", evidence=change, by="m1" if "m1" in self.keys else self.epoch.ids[0])
 
     # Reading the ledger.
 

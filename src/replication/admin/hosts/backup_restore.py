@@ -153,11 +153,26 @@ def replayed(file: Path, genesis: Genesis, database: Path) -> contextlib.closing
     """Verify a backup's blocks against a trusted genesis file, and return them as an open store in a new file.
 
     Raises:
-        BackupError: The backup is truncated or fails verification.
+        BackupError: The backup is truncated, fails verification, or ends before the approval of its checkpoint.
     """
     with _opened(file) as (stream, line, _):
         _replay(file, stream, genesis, _parse_header(file, line)[0], database)
+    require_approved(database, genesis, f"Backup {file}")
     return contextlib.closing(Store.open(database, genesis))
+
+
+def require_approved(database: Path, genesis: Genesis, name: str = "The audit log") -> None:
+    """Raise `BackupError` if a database starts at a checkpoint, and ends before the block that approved it.
+
+    Only the blocks up to the approval show that the checkpoint's state is genuine. A voter with peers fetches and
+    compares them, as it does after a state transfer, so only a command that acts without peers needs this check.
+    """
+    with contextlib.closing(Store.open(database, genesis)) as store:
+        if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
+            raise BackupError(
+                f"{name} ends before the block that approved its checkpoint, so its state may be forged. Use another "
+                "backup. Nothing was changed."
+            )
 
 
 def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str]) -> tuple[list[Path], dict[str, str]]:
@@ -329,12 +344,6 @@ def _replay(file: Path, stream: BinaryIO, genesis: Genesis, header: BackupHeader
                 raise BackupError(
                     f"Block {number} of {header.height} in backup {file} failed verification: {error}"
                 ) from error
-        # Only the approval vouches for the state, and only the blocks up to it show that the approval is genuine.
-        if any(claimed.height > store.state.height for claimed in store.claimed_blocks):
-            raise BackupError(
-                f"Backup {file} ends before the block that approved its checkpoint, so its state may be forged. Use "
-                "another backup, or start the node without a database. Nothing was changed."
-            )
         epoch = store.state.epoch
     if stream.read(1):
         raise BackupError(

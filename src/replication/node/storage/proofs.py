@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 
 from replication._util.codec import decode, encode
 from replication._util.limits import parse_proposal_id
+from replication.errors import VerificationError
+from replication.node.errors import StoreDamagedError
 from replication.node.storage.state_transfer import state_lines
 from replication.node.storage.store import Store
 from replication.protocol.schema.audit_chain import CommittedBallot, Equivocation
@@ -71,6 +73,23 @@ def epoch_proofs(store: Store, epoch: int, first: int = 0) -> Iterator[EpochProo
 def epoch_chain_of(store: Store) -> EpochChain:
     """Return the verified epochs of a store's audit log."""
     return EpochChain(store.genesis, epoch_proofs(store, store.state.epoch.number))
+
+
+def require_same_history(store: Store, known: EpochChain) -> None:
+    """Raise `StoreDamagedError` if a store's audit log contradicts the epochs that its node directory knows.
+
+    The proofs expose a fork that has ended an epoch in its own way. The last block exposes a fork that has continued an
+    ended epoch, and the claimed blocks expose a checkpoint that was approved in such a fork.
+    """
+    try:
+        known.copy().learn(epoch_chain_of(store))
+        for header in store.chain.head()[0], *store.claimed_blocks:
+            known.check_block(header)
+    except VerificationError as error:
+        raise StoreDamagedError(
+            f"The audit log contradicts epochs.json ({error}). If most other voters have the same epochs.json, "
+            "restore this node from a backup with the current voters. Otherwise, replace the file with theirs."
+        ) from error
 
 
 def export_lines(store: Store, until: int | None = None) -> Iterator[bytes]:
