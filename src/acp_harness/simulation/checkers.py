@@ -4,6 +4,7 @@ Every `Host` reports to `Checkers` what it writes, sends and commits, so a viola
 caused it. A *statement* is a signed PROPOSE, PREPARE, COMMIT or timeout. The violations have these names:
 
 * agreement: Correct voters never commit different blocks at the same height.
+* membership: No correct voter is in an epoch whose quorums share only as many voters as may now be faulty.
 * validity: A committed block's timestamp is within the allowed clock skew.
 * durability: Reported commits survive a restart, and entries acknowledged to a client never change.
 * signing: A correct voter never sends conflicting statements, or a statement that is not yet durable.
@@ -128,6 +129,7 @@ class Checkers:
                 "durability",
                 f"{host.endpoint} reported height {host.reported_height} but restarted at {host.store.state.height}",
             )
+        self._check_epochs()
         state = self._safety_states[host.endpoint] = decode(host.store.hard_state.get("signed"), SafetyState)
         self._spoken[host.endpoint].durable = _statements(state)
 
@@ -148,6 +150,7 @@ class Checkers:
             self.chain.append(header)
             self.epoch = committed.execution.state.epoch
             self._longest = host
+            self._check_epochs()
         elif not 1 <= header.height <= len(self.chain):
             self._violate(
                 "agreement", f"{host.endpoint} committed height {header.height} before any voter committed its parent"
@@ -155,6 +158,14 @@ class Checkers:
         elif self.chain[header.height - 1] != header:
             self._violate("agreement", f"{host.endpoint} committed a conflicting block at height {header.height}")
         self._rollbacks.served(host.endpoint, host.local_ms, report_of(committed.execution.state.epoch, header))
+
+    def _check_epochs(self) -> None:
+        """Check that the faulty voters that the newest epoch tolerates could not fork a voter that lags behind."""
+        for host in self._world.correct:
+            if host.incarnation and not host.was_restored and host.voter in self.epoch:
+                own = host.store.state.epoch
+                if host.voter in own and 2 * own.quorum - own.n <= self.epoch.max_faulty:
+                    self._violate("membership", f"{self.epoch.n} voters could fork {host.voter} in an epoch of {own.n}")
 
     def acknowledged(self, host: Host, outcome: CommandOutcome) -> None:
         if not host.is_faulty:

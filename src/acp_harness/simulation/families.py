@@ -23,6 +23,7 @@ from acp_harness.simulation.scenario import (
     draw_healing,
     draw_mixed,
     towards_disks,
+    towards_membership,
     towards_views,
     with_functions,
     with_protocol,
@@ -153,6 +154,13 @@ def _epoch_crashes(rng: random.Random, scenario: Scenario) -> Scenario:
     while not scenario.epochs:
         scenario = draw_mixed(rng, scenario.seed, 4, 7)
     return replace(scenario, faulty=(), crashes=CrashFaults(chance=0.3, max_down_ms=20))
+
+
+@family("membership")
+def _membership(rng: random.Random, scenario: Scenario) -> Scenario:
+    """Generate joins, removals and upgrades with Byzantine voters, often at a size where the next join raises f."""
+    voters = rng.choice((1, 2, 3, 3, 4, 5, 6, 6))
+    return towards_membership(rng, with_protocol(rng, draw_mixed(rng, scenario.seed, voters, voters)))
 
 
 @family("approvers", 4, 7)
