@@ -51,7 +51,7 @@ def list_voters(client: Client) -> CommandResult:
         for member in membership.voters
     ]
     rows += [
-        (member.id, member.address, "", "pending: joins after its node catches up")
+        (member.id, member.address, "", "pending: acp doctor says what it waits for")
         for member in membership.pending_voters
     ]
     rows += [(member.id, "", "", "executor") for member in membership.executors]

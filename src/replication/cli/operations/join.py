@@ -11,6 +11,7 @@ compare.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Literal
@@ -27,13 +28,15 @@ from replication.admin.issuer.messages import member_named
 from replication.admin.local.node_policy import require_loadable_copy
 from replication.api.methods import OPERATORS
 from replication.cli.common import installed_host
+from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.host_service import switch_to_owner
 from replication.cli.common.options import ApproversOption, PolicyOption, RoleName, parse_agent_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import until_stopped
-from replication.errors import CallerError
+from replication.errors import CallerError, ReplicationError
 from replication.policy.source_files import SourceFiles
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
+from replication.protocol.schema.growth import join_obstacle
 from replication.ui.text.describe import fingerprint
 from replication.ui.text.recovery import describe_succession
 
@@ -193,6 +196,8 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
     messages = [f"{verb} {result.epochs.genesis.name} as {holder}.", f"Cluster ID: {identity.cluster}"]
     if result.is_new:
         messages += _comparisons(result)
+    if identity.role is Role.NODE and identity.name not in result.epochs.latest:
+        messages.append(_describe_wait(options.directory, result))
     if result.has_unused_token:
         messages.append(
             f"warning: The token was not used, and {options.directory} has no record of it. If it is a new token, for "
@@ -215,6 +220,21 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
         "changed": result.is_new,
     }
     return CommandResult(document, messages=[*messages, *filter(None, [next_step])])
+
+
+def _describe_wait(directory: Path, result: JoinResult) -> str:
+    """Return what a node that is not a voter yet waits for. Only a running node knows which voters it cannot reach."""
+    name, epoch = result.identity.name, result.epochs.latest
+    reason = join_obstacle(epoch, ())
+    if epoch.pending_voter(name) is not None and not result.is_new:
+        with suppress(ReplicationError), ConnectionOptions(node_dir=directory).open() as client:
+            reason = client.status(timeout_seconds=2).signing_disabled_reason
+    if reason:
+        return f"{name} cannot become a voter yet: {reason}."
+    return (
+        f"Once approved, {name} becomes a voter when its node has caught up. A fourth, seventh or tenth voter also "
+        "waits until it reaches every voter. To see what it waits for, repeat this command or run acp doctor."
+    )
 
 
 def _comparisons(result: JoinResult) -> list[str]:

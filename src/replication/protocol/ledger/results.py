@@ -157,7 +157,9 @@ class Reason(StrEnum):
     GOVERNANCE_REFUSED = "GOVERNANCE_REFUSED"
     """A change to the voters, executors, approvers or voting rules is invalid or is not accepted in the current state.
 
-    Correct the problem that the message names, then propose the change again.
+    Correct the problem that the message names, then propose the change again. If a voter refuses to approve a removal
+    or a new protocol version, the cluster would lack a quorum afterward. Start or upgrade the voters that the message
+    names, and vote again.
     """
     REJOIN_REFUSED = "REJOIN_REFUSED"
     """The cluster refused to readmit a voter that lost its database.
