@@ -213,7 +213,8 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
     offline.goto((ROOT / "deploy" / "verify.html").as_uri())
     offline.set_input_files("#certificate", download.value.path())
     offline.set_input_files("#genesis", team.cluster.directory / "genesis.json")
-    expect(offline.locator("#result")).to_contain_text(re.compile("approved.*anna.*bob", re.S | re.I))
+    offline.set_input_files("#epochs", team.cluster.directory / "epochs.json")
+    expect(offline.locator("#result")).to_contain_text(re.compile("approved.*anna.*bob.*trusted epoch", re.S | re.I))
     shown = team.cluster.acp("show", proposal.id).out
     assert "@anna (device key)" in shown
     assert "(on behalf of admin)" in shown

@@ -66,13 +66,17 @@ const fs = require("fs"), vm = require("vm");
 (0, eval)(fs.readFileSync(process.argv[1], "utf8"));
 (async () => {
   const { genesis, certificates } = JSON.parse(fs.readFileSync(0, "utf8")), said = [];
-  const gate = async ({ files, agent, pin, now, epochs }) => {
+  const gate = async ({ files, agent, pin, now, epochs, namesTrust }) => {
     const found = await verifyList((name) => files[name], genesis, agent, pin, now, epochs);
+    if (namesTrust) return describeTrust(found.trusted);
     return found.isAllowed ? "open" : found.isCurrent ? "closed" : "";
   };
   let why = "";
   for (const certificate of certificates) {
-    const decide = async () => (await verify(certificate.text ?? certificate, genesis, certificate.epochs)).decision;
+    const decide = async () => {
+      const report = await verify(certificate.text ?? certificate, genesis, certificate.epochs);
+      return certificate.namesTrust ? describeTrust(report.trusted) : report.decision;
+    };
     try { said.push(certificate.files ? await gate(certificate) : await decide()); }
     catch (error) { said.push(""); why = `${error.constructor.name}: ${error.message}`; }
   }
@@ -147,6 +151,30 @@ def test_verify_page_with_the_epochs_refuses_what_the_first_key_signed_alone(pag
     assert page(genuine, [asked(each) | {"epochs": epochs} for each in (early, genuine)])[0] == ["", "open"]
     genuine.change(Remove("m1"))
     assert page(genuine, [{"text": texts[0], "epochs": known_epochs(genuine).text.decode()}])[0] == [""]
+
+
+def test_verify_page_names_the_epoch_that_did_not_come_from_the_verified_files(page: Page) -> None:
+    builder = grow(LedgerBuilder(1, key=real_key))
+    builder.decide()
+    known = known_epochs(builder)
+    files = {name: raw.decode() for name, raw in build_status_list_files(builder).items()}
+    decision = {"text": certificates(builder)[-1], "namesTrust": True}
+    status = {"files": files, "agent": "other", "now": cache.wall_ms(), "namesTrust": True}
+    epochs = {"epochs": known.text.decode()}
+    said, _ = page(builder, [decision, status, decision | epochs, status | epochs, status | {"pin": known.pins[-1]}])
+    assert [line.partition(",")[0] for line in said] == [f"Trusted epoch {number}" for number in (0, 0, 6, 6, 6)]
+    assert ("m1 is the only voter" in said[0], "m1, x1, x2, x3" in said[2]) == (True, True)
+
+
+def test_verify_page_with_the_epochs_asks_for_no_upgrade_that_the_first_key_has_forged(page: Page) -> None:
+    rules = ClusterRules(protocol_version=NEXT_VERSION - 1)
+    genuine, fork = (LedgerBuilder(1, key=real_key, rules=rules) for _ in range(2))
+    activate_next_version(fork)
+    fork.decide()
+    asked = {"text": with_unknown_field(certificates(fork)[-1].encode(), b"vote").decode()}
+    assert page(genuine, [asked])[1].startswith("UpgradeNeededError")
+    epochs = known_epochs(grow(genuine)).text.decode()
+    assert page(genuine, [asked | {"epochs": epochs}])[1].startswith("VerificationError")
 
 
 def test_verify_page_matches_python_verifier_on_certificates(page: Page) -> None:
