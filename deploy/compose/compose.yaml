@@ -70,9 +70,9 @@ services:
             "$$@" > "$$directory/token.part"
             mv "$$directory/token.part" "$$directory/token"
         }
-        # A host that replaces a lost one has been given the root CA and the genesis file, and founds no cluster.
+        # A host that replaces a lost one has been given the root CA, genesis.json and epochs.json, and founds nothing.
         if [ -e /root-ca/genesis.json ] && [ ! -s /tokens/node/token ]; then
-            cp /root-ca/genesis.json /root-ca/ca/
+            cp /root-ca/*.json /root-ca/ca/
             $$create
             deliver node acp admin issuer token node node-1 --expires 30d
         fi

@@ -243,7 +243,8 @@ def read_invitation(directory: Path) -> tuple[Invitation, Genesis | None]:
         return decode_pretty(read_enrollment_file(directory / INVITATION_FILE), Invitation), None
     except MalformedError as error:
         raise EnrollmentError(
-            f"{directory / INVITATION_FILE} is damaged: {error}. Copy genesis.json from a node to {directory}."
+            f"{directory / INVITATION_FILE} is damaged: {error}. Copy genesis.json and epochs.json from a node to "
+            f"{directory}."
         ) from error
 
 

@@ -10,6 +10,7 @@ A CA directory has this layout:
     ca/ca.crt, ca/ca.key (0600)     the CA for TLS certificates (see `ca`)
     ca/issued.txt                   the fingerprint and holder of every issued certificate
     invitation.json                 the cluster's name and nonce, if an issuer has founded the cluster
+    epochs.json                     the membership changes, which a new issuer takes over
     genesis.json, clients/          from `acp init`; they make the directory usable with `--dir`
 
 A node directory has ``keys/signing.pem``, ``tls/node.key``, ``tls/node.crt`` and ``tls/ca.crt``. An executor directory

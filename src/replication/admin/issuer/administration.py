@@ -43,7 +43,7 @@ from replication.protocol.crypto.roles import SIGNING_ROLES, Role
 from replication.protocol.schema.genesis import parse_genesis
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.genesis_file import load_epochs
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, known_epochs, load_epochs
 
 INTERMEDIATE_DAYS: Final = 5 * 365
 """The default lifetime of the issuer's intermediate CA, in days."""
@@ -121,6 +121,7 @@ class Delegation:
         genesis: The genesis file in the CA directory, or empty bytes if it has none.
         holders: The role of each name to which the root CA has issued a TLS certificate.
         earlier: The key digests of the root CA's other intermediates that have not expired.
+        epochs: The epochs beside the genesis file, without which the issuer would ask only the first voters.
     """
 
     invitation: Invitation
@@ -130,6 +131,7 @@ class Delegation:
     genesis: bytes
     holders: Mapping[str, Role]
     earlier: tuple[str, ...]
+    epochs: bytes
 
 
 def _check_name(name: str) -> None:
@@ -178,10 +180,11 @@ def delegate(
     invitation, genesis = read_invitation(ca_dir)
     certificate, key = pki.create_intermediate(ca.certificates, ca.key, f"{invitation.name} issuer", days)
     raw_genesis = b"" if genesis is None else genesis.raw
+    epochs = b"" if genesis is None else known_epochs(genesis).text
     earlier = tuple(ca.intermediates())
     if not is_repeat:
         ca.log_intermediate(certificate)
-    return Delegation(invitation, ca.certificates, certificate, key, raw_genesis, ca.holders(), earlier)
+    return Delegation(invitation, ca.certificates, certificate, key, raw_genesis, ca.holders(), earlier, epochs)
 
 
 def create(directory: IssuerDirectory, plan: IssuerPlan, delegation: Delegation | None) -> bool:
@@ -207,6 +210,7 @@ def create(directory: IssuerDirectory, plan: IssuerPlan, delegation: Delegation 
     with directory.registry(writes=True) as registry:
         _install(directory, delegation)
         if delegation.genesis:
+            write_file(directory.path / EPOCHS_FILE, delegation.epochs)
             write_file(directory.genesis_file, delegation.genesis)
         for name, role in delegation.holders.items():
             registry.put(NameRecord(name, role, is_offline=True))
@@ -219,7 +223,7 @@ def _charter(plan: IssuerPlan, delegation: Delegation) -> Charter:
         if not delegation.genesis:
             raise IssuerError(
                 "The CA directory has no genesis.json. To found a cluster, name each voter with --voter NAME. If the "
-                "cluster exists, copy genesis.json from one of its nodes to the CA directory."
+                "cluster exists, copy genesis.json and epochs.json from one of its nodes to the CA directory."
             )
         return Charter.of(parse_genesis(delegation.genesis))
     if delegation.genesis:

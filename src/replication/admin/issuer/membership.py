@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import Final
 
@@ -84,9 +84,15 @@ class MembershipKeeper:
     async def refresh(self) -> None:
         """Learn the membership changes from all reachable voters, so that no single voter can hide a change.
 
+        An only voter could deny that the cluster has grown, or sign another end of its epoch. The other nodes that have
+        joined are therefore asked before it.
+
         Raises:
             IssuerUnavailableError: No node responded.
         """
+        if self.epochs.latest.n == 1 and (nodes := self._joined_nodes()):
+            with suppress(IssuerUnavailableError):  # They may not have started yet.
+                await self._follow_all(nodes, asks_voters=False)
         try:
             await self._follow_all(())
         except IssuerUnavailableError:  # All known voters may have left since the last refresh.
@@ -102,9 +108,9 @@ class MembershipKeeper:
         nodes = [(request.address, request.name) for request in requests if request is not None]
         return [Endpoint(*node) for node in nodes if node not in known]
 
-    async def _follow_all(self, nodes: Sequence[Endpoint]) -> None:
+    async def _follow_all(self, nodes: Sequence[Endpoint], *, asks_voters: bool = True) -> None:
         async with self._connect(nodes) as client:
-            voters = list(dict.fromkeys(endpoint.voter_id for endpoint in client.endpoints))
+            voters = list(dict.fromkeys(endpoint.voter_id for endpoint in (client.endpoints if asks_voters else nodes)))
             queries = (client.epoch(node=voter, timeout_seconds=FOLLOW_SECONDS) for voter in voters)
             results = await asyncio.gather(*queries, return_exceptions=True)
             self.epochs.learn(client.epoch_chain())  # The client has stored them in the issuer's directory.

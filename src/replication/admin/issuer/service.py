@@ -218,15 +218,15 @@ class IssuerService:
             await asyncio.sleep(UPKEEP_SECONDS)
 
     async def _follow_membership(self) -> None:
-        """Keep up with the voters' addresses, so that the issuer finds the cluster after all founders have left."""
+        """Keep up with the voters from the start, because pods get the issuer's epochs without a refresh."""
         while True:
-            await asyncio.sleep(FOLLOW_INTERVAL_SECONDS)
             try:
                 if (genesis := self._directory.genesis()) is not None:
                     await self._issuer.membership(genesis).refresh()
             except ReplicationError as error:
                 if self._warnings.try_acquire("membership", time.monotonic()):
                     _log.warning("cannot read the cluster's membership: %s", error)
+            await asyncio.sleep(FOLLOW_INTERVAL_SECONDS)
 
     def _renew_own_certificates(self) -> None:
         """Replace the HTTPS and client certificates if they are due or are not from the current intermediate CA."""
