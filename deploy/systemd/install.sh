@@ -97,7 +97,7 @@ build_release() {
         grep -o '^[A-Za-z0-9._-]*==[^ ;]*' "$WORK/release.lock" >"$WORK/constraints.txt"
         pip --python "$RELEASE/bin/python" install -c "$WORK/constraints.txt" -r "$EXTRA_REQUIREMENTS"
     fi
-    cp "$SOURCE/deploy/systemd/load_policy.py" "$RELEASE"
+    cp "$SOURCE"/deploy/systemd/*.py "$RELEASE"
     chmod -R u+rwX,go=rX "$RELEASE"
     "$RELEASE/bin/acp" node run --help >/dev/null
     sync -f "$RELEASE"
@@ -108,7 +108,7 @@ build_release() {
 outdated_units() {
     systemctl list-units --plain --no-legend --state=active,activating --type=service 'acp-*' |
         while read -r unit _; do
-            case $unit in acp-backup@*) continue ;; esac
+            case $unit in acp-backup@* | acp-epochs.service) continue ;; esac
             [ -f "$SOURCE/deploy/systemd/$(echo "$unit" | sed 's/@.*/@.service/')" ] || continue
             pid=$(systemctl show --property MainPID --value "$unit")
             grep -qsF "$RELEASE/" "/proc/$pid/cmdline" || echo "$unit"
@@ -175,6 +175,13 @@ activate_release() {
     systemctl daemon-reload
 }
 
+# Gates reject retired keys with the epochs.json beside their genesis file, also if the sidecar is not restarted now.
+publish_epochs() {
+    if systemctl is-active --quiet acp-sidecar.service; then systemctl start acp-epochs.timer; fi
+    systemctl start acp-epochs.service ||
+        say "warning: /etc/acp/epochs.json was not updated. Read the log with: journalctl -u acp-epochs"
+}
+
 restart_services() {
     for unit in $(outdated_units); do
         say "Restarting $unit"
@@ -219,6 +226,7 @@ RELEASE=$RELEASES/$(release_name)
 check_policies
 [ "$RESTART" = no ] || check_cluster
 activate_release
+publish_epochs
 [ "$RESTART" = no ] || restart_services
 remove_old_releases
 say "Installed $("$CURRENT/bin/acp" --version)."

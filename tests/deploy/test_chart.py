@@ -393,3 +393,11 @@ def test_service_monitor_gives_each_container_the_job_that_the_alerts_select(ada
         "AcpStatusListServiceDown": "publisher",
     }
     assert monitor["metadata"]["labels"]["release"] == "a"
+
+
+def test_example_agent_mounts_the_epochs_like_the_genesis_file() -> None:
+    manifests = yaml.safe_load_all((Path(CHART).parents[1] / "examples/kubernetes/agent.yaml").read_text("utf-8"))
+    [deployment] = [manifest for manifest in manifests if manifest["kind"] == "Deployment"]
+    [agent] = deployment["spec"]["template"]["spec"]["containers"]
+    mounts = {mount["mountPath"]: json.dumps(mount) for mount in agent["volumeMounts"]}
+    assert mounts["/status/epochs.json"] == mounts["/status/genesis.json"].replace("genesis", "epochs")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -36,13 +37,13 @@ def rows_of(name: str) -> list[list[str]]:
 
 @pytest.mark.external
 def test_units_pass_verification_and_security_analysis(tmp_path: Path) -> None:
-    for source in SYSTEMD.glob("*.service"):
-        (tmp_path / source.name).write_text(source.read_text(encoding="utf-8").replace("/opt/acp/bin/acp", "/bin/sh"))
+    for source in (*SYSTEMD.glob("*.service"), *SYSTEMD.glob("*.timer")):
+        (tmp_path / source.name).write_text(re.sub(r"/opt/acp/bin/\w+", "/bin/sh", source.read_text(encoding="utf-8")))
     units = [str(unit) for unit in tmp_path.iterdir()]
     result = tool("systemd-analyze", "verify", *units)
     assert (result.returncode, result.stderr) == (0, "")
-    for unit in units:
-        result = tool("systemd-analyze", "security", "--offline=yes", "--threshold=15", unit)
+    for unit in tmp_path.glob("*.service"):
+        result = tool("systemd-analyze", "security", "--offline=yes", "--threshold=15", str(unit))
         assert result.returncode == 0, result.stdout[-200:]
 
 
@@ -64,6 +65,13 @@ def test_unit_matches_the_user_directory_and_options_file_of_join(service: Servi
 def test_home_directory_of_service_user_belongs_to_root(service: Service) -> None:
     (home,) = (row[-2] for row in rows_of("sysusers.conf") if row[1] == service.user)
     assert ["d", home, "0755", "root", "root"] in rows_of("tmpfiles.conf")
+
+
+def test_sidecar_unit_brings_the_timer_that_updates_the_agents_epochs() -> None:
+    assert "acp-epochs.timer" in settings_of(SIDECAR)["Wants"].split()
+    unit = settings_of(replace(SIDECAR, unit="acp-epochs.service"))
+    assert (unit["ReadWritePaths"], unit["PrivateNetwork"]) == ("/etc/acp", "yes")
+    assert (SYSTEMD / Path(unit["ExecStart"].split()[-1]).name).is_file()
 
 
 def test_guides_that_switch_user_keep_the_terminal_of_root_separate() -> None:

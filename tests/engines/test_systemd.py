@@ -367,6 +367,15 @@ def test_growth_under_load_fails_no_call(deployment: Deployment) -> None:
     assert deployment.refusals == []
 
 
+def test_growth_reaches_the_epochs_that_only_root_can_write(deployment: Deployment) -> None:
+    host = deployment.agents
+    assert host.succeeds("systemctl is-active acp-epochs.timer")
+    same = "systemctl start acp-epochs && cmp /etc/acp/epochs.json /var/lib/acp-sidecar/enforcer/epochs.json"
+    wait_until(lambda: host.succeeds(same), "root has copied the epochs")
+    assert "node-4" in host.read("/etc/acp/epochs.json")
+    assert host.output("stat -c '%U %a' /etc/acp/epochs.json") == "root 644"
+
+
 def test_grown_cluster_has_its_log_and_limit_totals(deployment: Deployment) -> None:
     for host in deployment.nodes:
         assert int(acp(host, "policy limits")["limits"][0]["used"]) == deployment.refunded

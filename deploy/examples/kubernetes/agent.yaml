@@ -99,6 +99,7 @@ spec:
             - {name: socket, mountPath: /run/acp, readOnly: true}
             # The supervisor reads only these two public parts of the sidecar's directory.
             - {name: data, mountPath: /status/genesis.json, subPath: enforcer/genesis.json, readOnly: true}
+            - {name: data, mountPath: /status/epochs.json, subPath: enforcer/epochs.json, readOnly: true}
             - {name: data, mountPath: /status/gate, subPath: enforcer/gate, readOnly: true}
             - {name: program, mountPath: /app, readOnly: true}
             - {name: tmp, mountPath: /tmp}

@@ -31,6 +31,7 @@ from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.approvers import Device, DeviceSigned
 from replication.protocol.schema.genesis import Genesis, parse_genesis
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import load_genesis
 
 
@@ -73,6 +74,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         installed_host, "ISSUER", replace(host_services.ISSUER, directory=tmp_path / "state" / "issuer")
     )
     monkeypatch.setattr(installed_host, "AGENTS_GENESIS", tmp_path / "genesis.json")
+    monkeypatch.setattr(installed_host, "GATE_DIR", tmp_path / "gate")
     monkeypatch.setattr(installed_host, "become", lambda _: None)
 
 
@@ -97,6 +99,26 @@ def test_join_with_forged_genesis_keeps_trust_anchor(token: Token, genesis: Gene
     with pytest.raises(TokenMismatchError):
         join(forged, token=token.text)
     assert installed_host.AGENTS_GENESIS.read_bytes() == genesis.raw
+
+
+def test_init_puts_the_epochs_beside_every_genesis_file(cluster_dir: Path, genesis: Genesis) -> None:
+    stored = {file.with_name("epochs.json").read_bytes() for file in cluster_dir.rglob("genesis.json")}
+    assert stored == {EpochChain(genesis).text}
+
+
+def test_join_replaces_the_epochs_of_a_previous_cluster(
+    token: Token, genesis: Genesis, forged: Genesis, tmp_path: Path
+) -> None:
+    (tmp_path / "epochs.json").write_bytes(EpochChain(forged).text)
+    join(genesis, token=token.text)
+    assert (tmp_path / "epochs.json").read_bytes() == EpochChain(genesis).text
+
+
+def test_join_publishes_the_epochs_before_the_sidecar_starts(token: Token, genesis: Genesis) -> None:
+    with patch.object(installed_host, "publish_epochs") as publish, patch.object(host_services, "start") as start:
+        start.side_effect = lambda *_, **__: publish.assert_called_once()
+        join(genesis, token=token.text)
+    start.assert_called_once()
 
 
 def test_join_with_wait_reads_token_file_until_its_token_works(

@@ -104,6 +104,16 @@ def continue_as(monkeypatch: pytest.MonkeyPatch, command: Callable[..., object],
     return service_user.continue_as(USER, values, run)
 
 
+def test_genesis_file_reaches_the_command_with_its_epochs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("genesis.json", "epochs.json"):
+        (tmp_path / name).write_text(name)
+
+    def command(genesis: Path) -> None:
+        assert (genesis.is_absolute(), genesis.with_name("epochs.json").read_text()) == (False, "epochs.json")
+
+    assert continue_as(monkeypatch, command, genesis=tmp_path / "genesis.json") == 0
+
+
 def test_named_files_reach_the_command_and_only_its_output_returns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,6 +3,7 @@
 Provisioning runs the steps of `enroll` for all hosts and produces this layout:
 
     DIR/genesis.json            the root of trust; its SHA-256 hash is the cluster ID
+    DIR/epochs.json             the membership changes since the genesis file
     DIR/ca/                     the CA, whose key must not be copied to the nodes
     DIR/clients/                a client TLS certificate for each role
     DIR/executors/NAME/         a directory for each executor
@@ -53,7 +54,8 @@ from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.recovery import Predecessor
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
 
 _APPROVERS = re.compile(r"([a-z0-9][a-z0-9_.-]{0,63}):([1-9]\d?):([1-9]\d?)")
 
@@ -188,10 +190,12 @@ def _enroll(
         certificate = ca.certify(request.tls_request.encode(), identity, signing_key=request.public_key)
         write_file(credential_paths(node_dir, request.role).ca_bundle, ca.certificates)
         policy = policies.get(request.name)
+        write_file(node_dir / EPOCHS_FILE, EpochChain(genesis).text)
         install(node_dir, genesis, request, certificate, NodeOptions(policy))
         if policy is not None and policy.file is not None:
             record_source(node_dir, SourceFiles.read(Path(policy.file)))
     ca.issue_clients(genesis, CLIENT_ROLES)
+    write_file(directory / EPOCHS_FILE, EpochChain(genesis).text)
     write_file(directory / "genesis.json", genesis.raw)
     (directory / INVITATION_FILE).unlink()
     return genesis

@@ -18,7 +18,7 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar, cast
@@ -28,6 +28,7 @@ import typer
 
 from replication._util.files import MAX_PEM_BYTES, read_if_present, read_protected
 from replication._util.host.privileges import become
+from replication._util.host.systemd import STATE_DIR
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.node_options import NodeOptions
@@ -48,16 +49,21 @@ from replication.admin.issuer.tokens import MAX_TOKEN_BYTES, Token
 from replication.cli.common.main import ExitCode, application, exit_code, format_error
 from replication.cli.common.output import CommandResult, note, plain_string
 from replication.cli.common.signals import exit_code_of, forwarding_signals
-from replication.errors import CallerError
+from replication.enforcer.gate.cache import StatusListCache
+from replication.errors import CallerError, OperatorError, ReplicationError, VerificationError
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.genesis import Genesis, parse_genesis
-from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
+from replication.protocol.verify.status_list import file_name
 
 SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
 
 AGENTS_GENESIS: Final = CONFIG_DIR / "genesis.json"
 """The genesis file that the agents on this host trust. They can read it, and the sidecar cannot change it."""
+
+GATE_DIR: Final = STATE_DIR / "acp-gate"
 
 OWN_TOKEN_MS: Final = 10 * 60 * 1000
 """The lifetime of a token that `acp join` creates for itself."""
@@ -190,6 +196,7 @@ def _join_with(
             raise _StaleTokenError(outcome.refusal)
     if service == SIDECAR:
         cluster = _publish_genesis(token, options.cluster_id, outcome.genesis.encode())
+        publish_epochs()
         hint = f" The agents on this host trust the cluster {cluster}."
     if words is not None:
         host_services.configure(service, words, credentials)
@@ -216,6 +223,8 @@ def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:
     genesis = parse_genesis(raw)
     _require_expected(genesis, SIDECAR.directory / "genesis.json", token, cluster_id)
     if not AGENTS_GENESIS.exists():
+        # This replaces the epochs of the host's previous cluster.
+        host_services.write_config_file(AGENTS_GENESIS.with_name(EPOCHS_FILE), EpochChain(genesis).text, 0o644)
         host_services.write_config_file(AGENTS_GENESIS, raw, 0o644)
     elif (trusted := load_genesis(AGENTS_GENESIS).cluster) != genesis.cluster:
         raise TokenMismatchError(
@@ -224,6 +233,38 @@ def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:
             f"Delete {SIDECAR.directory}, and join with a new token."
         )
     return genesis.cluster
+
+
+def publish_epochs() -> None:
+    """Extend the epochs beside the agents' genesis file with those that the sidecar has learned.
+
+    Root verifies every proof and drops none, so the sidecar can neither invent a change nor take one back.
+
+    Raises:
+        OperatorError: The sidecar's epochs are invalid, or contradict those of the agents, which are kept.
+    """
+    genesis, file = load_genesis(AGENTS_GENESIS), AGENTS_GENESIS.with_name(EPOCHS_FILE)
+    raw = run_as(SIDECAR.user, lambda: _sidecar_epochs(genesis), bytes)
+    known = load_epochs(file.parent, genesis)  # Only now, because the sidecar's user can delay the child at will.
+    try:
+        # Without a change, no file is created. It would tell a sidecar that a mirror's only voter is still alone.
+        if known.learn(EpochChain.read(raw, genesis)):
+            host_services.write_config_file(file, known.text, 0o644)
+    except VerificationError as error:
+        raise OperatorError(
+            f"The sidecar's epochs were refused, and {file} was kept: {error}. Stop acp-sidecar, empty "
+            f"{SIDECAR.directory} and {GATE_DIR}, and join with a new token. If the voters' own {EPOCHS_FILE} differs "
+            f"from {file}, replace that file with theirs."
+        ) from error
+
+
+def _sidecar_epochs(genesis: Genesis) -> bytes:
+    """Return the epochs in the sidecar's directory and in its cache, which is all that a follower of mirrors has."""
+    epochs, cache = load_epochs(SIDECAR.directory, genesis), StatusListCache(GATE_DIR)
+    for file in GATE_DIR.glob(file_name("epochs", "*")):
+        with suppress(ReplicationError):  # The sidecar also ignores a damaged file, and may be deleting an old one.
+            epochs.learn(EpochChain.read(cache.read(file.name), genesis))
+    return epochs.text
 
 
 def _require_expected(genesis: Genesis, file: Path, token: Token, cluster_id: str | None) -> None:

@@ -71,6 +71,8 @@ class _Scratch:
                 shutil.copyfileobj(reader, writer)  # Unlike copyfile, it also reads a pipe, such as /dev/stdin.
             shutil.copymode(value, copy)  # A key file that others can read is still refused.
             shutil.chown(copy, self._user)
+        if name == "genesis" and (epochs := value.with_name("epochs.json")).exists():  # Verifiers read both files.
+            self.translate("file", epochs)
         return Path(copy.name)
 
     def deliver(self) -> None:

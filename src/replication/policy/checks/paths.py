@@ -94,7 +94,11 @@ _CATEGORIES: Final = (
         Access.ANY,
         f".acp .local/state/acp acp/dev/{'[0-9a-f]' * 16} /var/lib/{{acp,acp-gate}} node-[0-9]*/{{keys,tls}}$",
     ),
-    _Category("the cluster's configuration", Access.WRITE, "/etc/acp node-[0-9]*/{*.toml,genesis.json,data/ledger.db}"),
+    _Category(
+        "the cluster's configuration",
+        Access.WRITE,
+        "/etc/acp node-[0-9]*/{*.toml,genesis.json,epochs.json,data/ledger.db}",
+    ),
     _Category(
         "a coding agent's configuration",
         Access.WRITE,

@@ -56,6 +56,7 @@ def load(fake: FakeCluster) -> KnownEpochs:
 
 
 def test_client_without_a_change_sends_no_further_request_and_stores_nothing(fake: FakeCluster) -> None:
+    (fake.directory / EPOCHS_FILE).unlink()
     with Client.from_directory(fake.directory) as client:
         client.summary()
     assert fake.calls == [("GetSummary", "node-1")]
