@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.node.growth_world import GrowthWorld
 
+from acp_harness.simulation.host import Host
 from acp_harness.simulation.scenario import EpochChange, Scenario
 from acp_harness.simulation.world import World
 
@@ -35,6 +36,14 @@ def test_voter_that_misses_three_joins_is_not_forked():
     assert not world.add(6)
     assert world.core(6).catch_up.join_obstacle.endswith("so it waits for m3")
     world.steal_keys()
+
+
+def test_voter_that_answers_from_an_earlier_epoch_does_not_count():
+    world = GrowthWorld(6, 1)
+    world.decide()
+    world.host(5).receive = world.host(5).fetched = lambda *_: None
+    assert not world.add(6)
+    assert world.core(6).catch_up.join_obstacle.endswith("so it waits for m5")
 
 
 @pytest.mark.parametrize("voters", [3, 6])
@@ -77,6 +86,17 @@ def test_second_of_two_simultaneous_joins_still_waits_for_every_voter():
     world.host(6).restart()
     world.pass_ms(10_000)
     assert world.size == 6
+
+
+def test_wiped_voter_of_seven_confirms_the_history_of_four_without_backing_off(monkeypatch):
+    serve = Host.serve
+    monkeypatch.setattr(Host, "serve", lambda host, height: (serve(host, height)[0][:1], host.store.state.height))
+    world = GrowthWorld(4, 3, epochs=(EpochChange(0, "add", 4),))  # With `epochs`, a node starts with epochs.json.
+    for _ in range(20):
+        world.decide()
+    assert all(world.add(position) for position in range(4, 7))
+    world.host(3).wipe()
+    assert world.happens(lambda: world.core(3).replica.height >= 20, within_ms=2_000)
 
 
 def test_cluster_grows_from_one_voter_to_ten_under_load():

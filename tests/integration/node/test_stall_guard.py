@@ -42,6 +42,8 @@ def test_change_that_would_stall_waits_until_a_voter_is_back(voters, dead, proto
     world = with_dead(voters, *dead, protocol=protocol)
     before = world.checkers.epoch.number
     assert not world.change(kind, 1)
+    [failed] = world.core(0).judge.failed_votes(0)
+    assert f"m{dead[0]} is unreachable" in failed.error
     answer = vote_by_hand(world, 0)
     assert not answer.accepted
     assert f"m{dead[0]} is unreachable" in answer.message

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication.admin.doctor.checks import (
     STALLED_VOTE_MS,
@@ -33,6 +34,7 @@ from replication.api.messages.health import LedgerRefusal
 from replication.api.messages.voting import Summary
 from replication.enforcer.gate.cache import ahead_error
 from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
+from replication.protocol.schema.voting_rules import ClusterRules
 
 NOW_MS = 1_800_000_000_000
 DAY_MS = 86_400_000
@@ -249,6 +251,28 @@ def test_doctor_warns_when_approved_voter_has_not_joined() -> None:
     )
     assert (severity, subject) == ("warning", "node-5")
     assert "has not joined yet" in message
+
+
+@pytest.mark.parametrize(
+    ("version", "down", "reason"), [(4, "", "has not joined yet"), (4, "m3", "waits for m3"), (3, "", "version = 4")]
+)
+@pytest.mark.usefixtures("fast_signatures")
+def test_doctor_says_what_the_fourth_voter_waits_for(version: int, down: str, reason: str) -> None:
+    epoch = LedgerBuilder(3, rules=ClusterRules(protocol_version=version)).genesis.epoch
+    voters = tuple(VoterState(name, f"{name}:7001", name != down, 7, 20, "ab" * 32, 1, 0) for name in epoch.ids)
+    statuses = {name: status(name, n=3, f=0, voters=voters) for name in epoch.ids if name != down}
+    membership = Membership(1, 5, (), pending_voters=(voter("m4"),))
+    findings = diagnose(observations(statuses, membership=membership, epoch=epoch))
+    [message] = [finding.message for finding in findings if finding.kind == "pending-voter"]
+    assert reason in message
+    assert (message == "the voter was approved but has not joined yet") == (version == 4 and not down)
+
+
+@pytest.mark.parametrize("version", [2, 3])
+def test_doctor_names_the_next_protocol_version_to_vote_for(version: int) -> None:
+    [finding] = diagnose(observations(rules=ClusterRules(protocol_version=version)))
+    assert f"protocol_version = {version + 1}" in finding.advice
+    assert not finding.is_serious
 
 
 def test_doctor_lists_nodes_by_software_version_when_versions_differ() -> None:

@@ -49,6 +49,15 @@ def test_health_with_one_impaired_voter_tolerates_no_more_faults(fields: dict[st
     assert (health.spare_faults, health.can_decide) == (0, True)
 
 
+@pytest.mark.parametrize(("claims", "can_decide"), [((3, 3), False), ((2, 3), False), ((2, 2), True)])
+def test_health_of_three_voters_with_one_down_depends_on_the_quorum_that_most_report(claims, can_decide):
+    reports = {
+        node: status_of(node, down="node-3", n=3, f=0, commit_quorum=claim)
+        for node, claim in zip(VOTERS, claims, strict=False)
+    }
+    assert assess(VOTERS[:3], reports).can_decide == can_decide
+
+
 def test_health_with_proven_faulty_and_unreachable_voters_is_beyond_the_limit() -> None:
     assert assess(VOTERS, statuses(), ["node-1"]).spare_faults == 0
     assert assess(VOTERS, statuses(*VOTERS[:3], down="node-4"), ["node-1"]).spare_faults == -1

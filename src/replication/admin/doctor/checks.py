@@ -673,8 +673,8 @@ def _check_membership(observed: Observations, overview: ClusterOverview) -> Iter
             pending.id,
             f"the voter was approved but has not joined yet{reason and ': '}{reason}",
             (
-                "The voter joins automatically once its node has caught up and reaches the voters. acp doctor on its "
-                f"host says what it waits for. To cancel the addition, run: acp admin voters remove {pending.id}"
+                "The voter joins automatically once its node runs, has caught up and waits for nothing else. To cancel "
+                f"the addition, run: acp admin voters remove {pending.id}"
             ),
             kind="pending-voter",
         )
