@@ -17,9 +17,9 @@ counts again. An exported audit log is replayed entry by entry. A failed check r
 `UPGRADE_NEEDED`.
 
 **Limits.** An *epoch* is a period in which the voters and the voting rules do not change. A quorum of retired keys can
-forge history within its own epoch, so destroy keys after you replace them. A verifier that knows a later epoch
-(`EpochChain`) rejects the forged blocks that follow the epoch's end, and every proof that today's faulty voters could
-have signed alone. If a cluster began with one voter, that voter alone can deceive a verifier that knows no later epoch.
+forge history within its own epoch, so destroy keys after you replace them. The verifier reads the later epochs from
+`epochs.json` beside the genesis file. It then rejects the forged blocks that follow an epoch's end, and every proof
+that today's faulty voters could have signed alone. With only a one-voter genesis file, it has to trust that voter.
 A truncated audit log also verifies, so compare its head with those of several nodes.
 
 **Independence.** The verifier is deliberately a second implementation. It shares data types, hashes and signature

@@ -27,7 +27,7 @@ _LOW_LEVEL = {
     "PermitCapability": r"(get|before|wrap|prepare)_\w+",
     "AsyncClient": r"call|call_confirmed",
     "ClientConfig": r"endpoint_of|single|starting_at",
-    "EpochChain": r"(check|require|is|has)_\w+|follow|end|learn|support|report|for_node",
+    "EpochChain": r"(check|require|is|has)_\w+|follow|end|learn|support|report|for_\w+",
 }
 """The methods that a framework or the product calls, rather than an application. The page only names them."""
 

@@ -101,6 +101,6 @@ def test_completion_suggests_voters_from_the_genesis_file(complete: Complete, cl
     assert complete(f"acp policy test --dir {cluster} --voter ", directory=tmp_path) == voters
     assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(cluster / "none")) == []
     (tmp_path / "genesis.json").write_text(json.dumps({"voters": [{"id": "a\x1b[2J"}, {"id": "b"}]}))
-    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == ["b"]
+    assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == []
     (tmp_path / "genesis.json").write_text("[" * 100_000)
     assert complete("acp status --node ", directory=tmp_path, ACP_DIR=str(tmp_path)) == []

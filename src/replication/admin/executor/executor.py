@@ -228,7 +228,7 @@ class Executor:
 
     async def _fetch_request_from(self, pending: PendingAction, voter: str) -> ActionRequest:
         certificate = await self.client.certificate(
-            pending.proposal_id, known=self.status_sync.known.copy(), node=voter
+            pending.proposal_id, known=self.status_sync.known.for_executor(), node=voter
         )
         report = certificate.report
         if report is None or report.digest != pending.proposal or not report.authorizes:

@@ -222,6 +222,8 @@ class AsyncClient:
         self._timeout_seconds = timeout_seconds
         self._epochs = None if config.genesis is None else trusted_epochs(config, config.genesis)
         self._transport = Transport(config, rounds=rounds, epochs=self._epochs)
+        if self._epochs is not None:  # The file may have changed since the settings were loaded.
+            self._epochs.sync()
 
     @classmethod
     def from_directory(

@@ -21,11 +21,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
 
-from replication.api.credentials import FileStamps, file_stamps
 from replication.api.messages.audit import EpochPage, ListEpochsRequest
 from replication.errors import ReplicationError
+from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.epochs import EpochChain, read_epoch_proofs
-from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis, store_epochs
+from replication.protocol.verify.genesis_file import genesis_files, known_epochs, store_epochs, stored_versions
 
 _log = logging.getLogger(__name__)
 
@@ -44,19 +44,19 @@ class KnownEpochs:
 
     chain: EpochChain
     genesis_file: Path | None = None
-    _synced: tuple[FileStamps, int] | None = None
+    _synced: tuple[object, int] | None = None
     """The version of the file and the number of proofs in `chain` when the two last matched."""
 
     @classmethod
-    def load(cls, genesis_file: Path) -> Self:
-        """Read a genesis file and the epochs that are stored beside it.
+    def of(cls, genesis: Genesis) -> Self:
+        """Read the epochs that this host has stored for a cluster.
 
         Raises:
             OperatorError: A file is unreadable, forged or from another cluster.
         """
-        stamps = file_stamps(genesis_file.with_name(EPOCHS_FILE))
-        chain = load_epochs(genesis_file.parent, load_genesis(genesis_file))
-        return cls(chain, genesis_file.absolute(), (stamps, len(chain.proofs)))
+        versions = stored_versions(genesis)
+        chain = known_epochs(genesis)
+        return cls(chain, next(iter(genesis_files(genesis)), None), (versions, len(chain.proofs)))
 
     def copy(self) -> Self:
         """Return a copy for one client, because a chain is not thread-safe."""
@@ -71,17 +71,16 @@ class KnownEpochs:
         stores the longer chain again. A failure is logged once, because the client still works with the epochs in its
         memory.
         """
-        if self.genesis_file is None:
-            return self.chain
-        file = self.genesis_file.with_name(EPOCHS_FILE)
-        stamps = file_stamps(file)
-        if self._synced == (stamps, len(self.chain.proofs)):
+        versions = stored_versions(self.chain.genesis)
+        if self._synced == (versions, len(self.chain.proofs)):
             return self.chain
         try:
-            store_epochs(self.genesis_file, self.chain)
+            known_epochs(self.chain.genesis, self.chain)
+            if self.genesis_file is not None:
+                store_epochs(self.genesis_file, self.chain)
         except (ReplicationError, OSError) as error:
             _log.warning("Cannot store the current voters, so the next start may not find them: %s", error)
-        self._synced = stamps, len(self.chain.proofs)
+        self._synced = versions, len(self.chain.proofs)
         return self.chain
 
 

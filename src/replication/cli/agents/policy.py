@@ -45,7 +45,7 @@ from replication.policy.worker import policy_evaluator
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.genesis_file import load_genesis
+from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.ui.text.findings import describe_finding
 from replication.ui.text.holds import holds_ended_when_proposed
 
@@ -149,7 +149,8 @@ def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tupl
     tested = node_voter(node_dir) if node_dir else policy_voters([policy], scratch_dir)[0]
     if not tested.settings.runs_in_worker:
         raise OperatorError("A manual policy relies on human votes and cannot be tested. Specify --policy PATH.")
-    return tested, load_genesis(NodeDirectory(node_dir).genesis).epoch.voting if node_dir else ClusterRules().voting
+    epoch = known_epochs(load_genesis(NodeDirectory(node_dir).genesis)).latest if node_dir else None
+    return tested, (epoch or ClusterRules()).voting
 
 
 def _test_files(path: Path | None) -> list[LoadedFile]:

@@ -38,13 +38,12 @@ def warn(text: str) -> None:
     note(f"warning: {text}")
 
 
-def warn_of_sole_voter(known: EpochChain) -> None:
-    """Warn if the verifier knows only one voter, whose key can then forge anything."""
-    if known.latest.n == 1:
-        note(
-            "warning: As far as this command knows, the cluster has one voter, whose key alone can forge any proof. If "
-            "the cluster has grown, put a current epochs.json beside the genesis file."
-        )
+def describe_trust(known: EpochChain) -> str:
+    """Say on which voters an offline result rests. `known` has the epochs that did not come from the verified files."""
+    epoch = known.latest
+    names = ", ".join(epoch.ids)
+    voters = f"{names} is the only voter, so its key alone can sign any proof" if epoch.n == 1 else f"{names} vote"
+    return f"Trusted epoch {epoch.number}, the newest known here, in which {voters}."
 
 
 @contextmanager

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable
 from dataclasses import fields
 from pathlib import Path
@@ -11,10 +10,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from agent_consensus.formats.escape import printable
-from replication._util.limits import MAX_GENESIS_BYTES, format_proposal_id
+from replication._util.limits import format_proposal_id
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.host_service import RunAsService
 from replication.cli.common.options import normalize_proposal_id
+from replication.cli.common.trusted_files import load_trusted_genesis
 from replication.errors import ReplicationError
 
 COMPLETION_TIMEOUT_SECONDS: Final = 1.0
@@ -24,13 +24,14 @@ MAX_RECENT_PROPOSALS: Final = 20
 
 
 def voter_ids(ctx: typer.Context) -> list[str]:
-    """Return the voter IDs in the selected cluster's genesis file for shell completion, or no IDs on an error."""
+    """Return the IDs of the selected cluster's current voters for shell completion, or no IDs on an error."""
+    from replication.protocol.verify.genesis_file import known_epochs
+
     try:
         options = _entered_options(ctx)
-        with ((options.directory or options.node_dir or Path()) / "genesis.json").open("rb") as file:
-            voters = json.loads(file.read(MAX_GENESIS_BYTES))["voters"]
-        return _printable_sorted(str(voter["id"]) for voter in voters)
-    except (ReplicationError, OSError, ValueError, LookupError, TypeError, RecursionError):
+        genesis = load_trusted_genesis(None, options.directory or options.node_dir or Path())
+        return _printable_sorted(known_epochs(genesis).latest.ids)
+    except (ReplicationError, OSError):
         return []
 
 
@@ -60,7 +61,7 @@ def _entered_options(ctx: typer.Context) -> ConnectionOptions:
 def _printable_sorted(words: Iterable[str]) -> list[str]:
     """Sort shell completion candidates, and drop any that contain control characters.
 
-    The candidates may come from an untrusted genesis file.
+    The candidates may come from an untrusted node.
     """
     return sorted(word for word in words if printable(word) == word)
 

@@ -13,7 +13,9 @@ from replication.enforcer.errors import StatusListLockedError
 from replication.enforcer.gate.cache import StatusListCache
 from replication.enforcer.gate.sources import DirectorySource, StatusListSource, WebSource, node_sources
 from replication.enforcer.gate.sync import StatusListSync
+from replication.errors import CallerError
 from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.genesis_file import has_stored_epochs
 from replication.protocol.verify.status_list import HEAD_FILE
 
 if TYPE_CHECKING:
@@ -39,12 +41,18 @@ class Follower:
             history must include that epoch, so that retired keys cannot sign another history.
 
     Raises:
-        CallerError: A URL or the pin is malformed.
+        CallerError: A URL or the pin is malformed, or only mirrors would say whether a first voter is still alone.
     """
 
     def __init__(self, genesis: Genesis, directory: Path, origin: list[str] | ClientConfig, pin: str = "") -> None:
         self.directory = directory
         self._origin = [WebSource(url) for url in origin] if isinstance(origin, list) else origin
+        if isinstance(origin, list) and genesis.epoch.n == 1 and not pin and not has_stored_epochs(genesis):
+            raise CallerError(
+                f"The genesis file has one voter, {genesis.epoch.ids[0]}, and a mirror cannot show whether the cluster "
+                "has outgrown that voter's key. Put the cluster's epochs.json beside the genesis file, or pass the "
+                "output of `acp status --epoch-pin` as --epoch, which also works if the cluster still has one voter."
+            )
         self._writer = StatusListSync(genesis, directory, pin)
         self._observer = StatusListSync(genesis, None, pin)
         self.sync = self._writer

@@ -30,7 +30,8 @@ from replication.node.storage.archives import Archive, archive_name, find_gaps, 
 from replication.node.storage.volume import MIB, headroom_bytes
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.protocol.verify.export import verify_export
+from replication.protocol.verify.epochs import EpochChain
+from replication.protocol.verify.export import ExportChain
 
 RATE_WINDOW_MS: Final = 30 * DAY_MS
 """The time over which the growth of the directory is averaged."""
@@ -178,7 +179,8 @@ class ArchiveDirectory:
         with self._reporting_errors():
             with self._draft.open("rb") as draft, gzip.open(draft) as lines:
                 os.fsync(draft.fileno())
-                verify_export(takewhile(lambda _: self._is_open(), lines), genesis)
+                # The node has committed these blocks, so they may end in an epoch that the cluster has outgrown.
+                ExportChain(EpochChain(genesis)).add(takewhile(lambda _: self._is_open(), lines))
             self._draft.replace(file)
             sync_directory(self.path)
             sync_directory(self.path.parent)  # The directory itself may be new.

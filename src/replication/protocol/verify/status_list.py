@@ -18,7 +18,7 @@ trusted. A mirror can only withhold newer versions, which is why the reader must
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Final
 
@@ -148,6 +148,26 @@ def verify_head(head: StatusListHead, known: EpochChain) -> StatusListReport:
     # The block that approved a clock repair still has a false time, at which its status list must not become fresh.
     time_ms = 0 if header.epoch < known.latest.repaired else max(header.time_ms, attested_ms)
     return StatusListReport(known.latest, header.height, time_ms, header.state, header)
+
+
+def as_known(report: StatusListReport, known: EpochChain) -> StatusListReport:
+    """Return a verified status list as it counts on a host that may know of later epochs.
+
+    A host can hear of a change of voters just before the list with that change arrives, and must not stop its agents
+    in between. The earlier list therefore stays usable if a correct voter of today has signed it, but it ages from the
+    end of its epoch.
+
+    Raises:
+        VerificationError: Retired keys could have signed the list, or a clock repair has voided it.
+    """
+    end = next((end for end in known.ends if end.epoch >= report.epoch.number), None)
+    if end is None:
+        return report
+    is_usable = not known.is_retired(report.epoch.number) and report.epoch.repaired == known.latest.repaired
+    require(is_usable, f"the status list is from before epoch {known.latest.number}, which is known to have begun")
+    if report.header is not None:
+        known.check_block(report.header)
+    return replace(report, time_ms=min(report.time_ms, end.time_ms))
 
 
 def shows_rollback(

@@ -23,7 +23,7 @@ from replication.enforcer.gate.sources import node_sources
 from replication.errors import OperatorError, UnavailableError
 from replication.protocol.schema.epochs import Add, Remove, Replace
 from replication.protocol.verify.epochs import read_epoch_proofs
-from replication.protocol.verify.genesis_file import EPOCHS_FILE
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_genesis
 from replication.verify import EpochChain
 
 ALL = ("node-1", "node-2", "node-3", "node-4")
@@ -52,7 +52,7 @@ def stored(fake: FakeCluster) -> tuple[str, ...]:
 
 
 def load(fake: FakeCluster) -> KnownEpochs:
-    return KnownEpochs.load(fake.directory / "genesis.json")
+    return KnownEpochs.of(load_genesis(fake.directory / "genesis.json"))
 
 
 def test_client_without_a_change_sends_no_further_request_and_stores_nothing(fake: FakeCluster) -> None:

@@ -37,6 +37,7 @@ from replication.protocol.schema.tool_calls.permits import (
 from replication.protocol.verify.certificate import CertificateReport, DecisionCertificate, verify_certificate
 from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.protocol.verify.errors import read, require
+from replication.protocol.verify.genesis_file import known_epochs
 from replication.protocol.verify.tally import commit_quorum_size
 
 MAX_PENDING_MS = 1000 * ROOT_INTERVAL_SECONDS + 600_000
@@ -260,15 +261,15 @@ def _segment_root(verdict: PermitVerdict, steps: Iterable[MerkleStep]) -> str:
 def epochs_of(audit: PermitAudit, genesis: Genesis, known: EpochChain | None = None) -> EpochChain:
     """Verify the epoch proofs in a permit audit file, and return the resulting epoch history.
 
-    Newer epochs from `known` are appended.
+    Newer epochs from `known` and from `epochs.json` are appended.
 
     Raises:
         VerificationError: An epoch proof is invalid, or the two histories disagree.
     """
     epoch_chain = EpochChain(genesis, audit.epochs)
-    if known is not None:
-        epoch_chain.learn(known)
-        epoch_chain.confirmed = known.confirmed
+    known = known_epochs(genesis, known)
+    epoch_chain.learn(known)
+    epoch_chain.confirmed = known.confirmed
     return epoch_chain
 
 
