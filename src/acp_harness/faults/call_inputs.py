@@ -29,7 +29,7 @@ from agent_consensus.values import encode_arguments
 from replication._util.toml import parse_toml
 from replication.admin.enrollment.provision import parse_policy
 from replication.admin.local.evaluated_voters import policy_voters
-from replication.consensus.rules import commit_quorum
+from replication.consensus.rules import verdict_quorum
 from replication.policy.errors import PolicyError, TraceError
 from replication.policy.evaluation.replay import CallResult, ReplayedLimits, replay
 from replication.policy.evaluation.traces import ReplayedCall, Run, RunKind, read_traces
@@ -255,7 +255,7 @@ def _judged(result: CallResult, location: str, limits: ReplayedLimits) -> Judged
         raise TraceError(f"{subject} is invalid: {result.rejection}. Correct or remove it.")
     for failure in filter(None, (verdict.failure or verdict.invalid for verdict in result.verdicts)):
         raise PolicyError(f"{subject} makes the policy fail: {failure}. Correct the policy, or remove the call.")
-    quorum = commit_quorum(len(result.values))
+    quorum = verdict_quorum(len(result.values))
     allowing = result.values.count(VerdictValue.ALLOW)
     if allowing + result.values.count(VerdictValue.REVIEW) < quorum:
         return JudgedCall(_tool_call(result.call), VerdictValue.DENY)

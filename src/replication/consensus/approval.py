@@ -96,7 +96,7 @@ class ApprovalRules:
     The limit does not affect other proposers, so one voter cannot block proposals about a target.
     """
     critical_actions: frozenset[str] = frozenset()
-    """Further actions that need the supermajority and approvals from a commit quorum.
+    """Further actions that need the supermajority and approvals from a verdict quorum.
 
     Terminate, escalate and any action on the target `*` are always critical. In a cluster, so are release, governance
     and permit.

@@ -34,22 +34,21 @@ def bft_quorum(voter_count: int) -> int:
     return 2 * max_byzantine_faults(voter_count) + 1
 
 
-def commit_quorum(voter_count: int) -> int:
-    """Return the size of a commit quorum: Q = floor((n + f) / 2) + 1.
+def verdict_quorum(voter_count: int) -> int:
+    """Return the size of a verdict quorum, which a permit and a critical action need: floor((n + f) / 2) + 1.
 
-    Q is the smallest size at which any two sets of voters have a correct voter in common.
-
-    Q equals 2f + 1 only if n = 3f + 1. For example, two sets of 3 among 6 voters need not overlap.
+    This is the smallest size at which any two sets of voters have a correct voter in common. It equals 2f + 1 only if
+    n = 3f + 1. For example, two sets of 3 among 6 voters need not overlap.
     """
     return (voter_count + max_byzantine_faults(voter_count)) // 2 + 1
 
 
 def approvals_required(is_critical: bool, voter_count: int) -> int:
-    """Return the minimum number of approving voters: f + 1, or a commit quorum for a critical action.
+    """Return the minimum number of approving voters: f + 1, or a verdict quorum for a critical action.
 
     This minimum applies regardless of the voters' weights.
     """
-    return commit_quorum(voter_count) if is_critical else max_byzantine_faults(voter_count) + 1
+    return verdict_quorum(voter_count) if is_critical else max_byzantine_faults(voter_count) + 1
 
 
 def exact_fraction(value: object) -> Fraction:
@@ -125,7 +124,7 @@ class VotingRules:
         return max(math.ceil(voter_count * self.quorum_fraction), bft_quorum(voter_count))
 
     def is_critical(self, action: str, target: str | None = None) -> bool:
-        """Return whether an action on a target needs both a supermajority and the approval of a commit quorum."""
+        """Return whether an action on a target needs both a supermajority and the approval of a verdict quorum."""
         is_named = action in self.always_critical or action in self.approval.critical_actions
         return is_named or ProposalAction.is_critical(action, target)
 
@@ -204,7 +203,7 @@ class Terms(NamedTuple):
     """The conditions for approval, shared by all proposals of one action."""
 
     is_critical: bool
-    """Whether the supermajority threshold applies and a commit quorum of voters must approve."""
+    """Whether the supermajority threshold applies and a verdict quorum of voters must approve."""
     quorum_required: int
     """The number of voters that must approve or reject."""
     approvals_required: int

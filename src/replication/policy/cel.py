@@ -65,7 +65,7 @@ PROPOSAL_VARIABLES: Final = (
     Variable("target", "string", "The target of the action, usually an agent's name. Empty if there is none."),
     Variable("evidence", "map(string, dyn)", "The data attached to the proposal, which is untrusted."),
     Variable("proposer", "string", "The name of the voter that made the proposal."),
-    Variable("critical", "bool", "Whether the action needs a supermajority and approvals from a commit quorum."),
+    Variable("critical", "bool", "Whether the action needs a supermajority and approvals from a verdict quorum."),
     Variable("voter", "string", "The name of the voter whose policy is being evaluated."),
     Variable(
         "released_holds",

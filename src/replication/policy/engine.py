@@ -175,7 +175,7 @@ class ProposalInput:
     evidence: Mapping[str, Any]
     """The JSON object attached to the proposal. Treat it as untrusted input."""
     critical: bool
-    """Whether the action needs a supermajority and approvals from a commit quorum."""
+    """Whether the action needs a supermajority and approvals from a verdict quorum."""
     window_ms: int
     """The proposal's voting window in milliseconds, or 0 if it has none."""
     expiry_ms: int

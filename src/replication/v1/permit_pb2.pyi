@@ -152,7 +152,7 @@ class RequestApprovalRequest(_message.Message):
     PERMIT_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     permit: _builtins.bytes
-    """A `permit` record in canonical JSON, in which a commit quorum of the verdicts is allow, limited or review."""
+    """A `permit` record in canonical JSON, in which a verdict quorum of the verdicts is allow, limited or review."""
     wait_ms: _builtins.int
     """The time for which to wait until the call's proposal ends, at most 20,000. A busy node may respond earlier."""
     def __init__(

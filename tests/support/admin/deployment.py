@@ -40,7 +40,7 @@ from replication._util.files import write_private
 from replication.api.client import Client, ClusterOverview, merge
 from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.main import ExitCode
-from replication.consensus.rules import commit_quorum
+from replication.consensus.rules import verdict_quorum
 from replication.errors import RemoteError
 
 GUIDES: Final = DOCS / "operate"
@@ -322,7 +322,7 @@ class Operator:
         options = "--address $ADDRESS --policy manual" if role == "node" else ""
         hosts.run((host,), f"acp join --token-file $NAME.token --dir $NAME {options} --json > joined.json")
         proposal_id = json.loads((hosts.directory / host / "joined.json").read_bytes())["proposal_id"]
-        voters = [voter for voter in self.voters if voter != host][: commit_quorum(len(self.voters))]
+        voters = [voter for voter in self.voters if voter != host][: verdict_quorum(len(self.voters))]
         wait_until(lambda: self.latest_proposal(voters) == proposal_id, "all voters have the proposal")
         hosts.run(tuple(voters), f"acp vote {proposal_id} approve")
         hosts.run((host,), f"systemctl start acp-{role}@$NAME")
@@ -352,7 +352,7 @@ class Operator:
 
     def run_block(self, block: CodeBlock, node: str, variables: dict[str, str]) -> None:
         # Exactly a commit quorum votes, because a further vote would fail on the already decided proposal.
-        voters = [voter for voter in self.voters if voter != node][: commit_quorum(len(self.voters))]
+        voters = [voter for voter in self.voters if voter != node][: verdict_quorum(len(self.voters))]
         hosts_by_target = {
             Target.CA: (CA_HOST,),
             Target.NODE: (node,) if node else INITIAL_NODES,
@@ -395,7 +395,7 @@ class Operator:
     def terminate_agent(self, target: str) -> None:
         """Propose a termination, approve it with a commit quorum of the initial nodes, and wait for its receipt."""
         proposal = self.client.propose("terminate", target, timeout_seconds=WAIT_SECONDS)
-        quorum = commit_quorum(len(self.voters))
+        quorum = verdict_quorum(len(self.voters))
 
         def ready_voters() -> list[str]:
             statuses = self.client.survey()

@@ -15,9 +15,9 @@ from replication.consensus.rules import (
     VotingRules,
     approvals_required,
     bft_quorum,
-    commit_quorum,
     exact_fraction,
     max_byzantine_faults,
+    verdict_quorum,
 )
 from replication.errors import InvalidRequestError, UnknownVoterError
 
@@ -52,7 +52,7 @@ QUORUMS = [
 def test_fault_tolerance_and_quorum_sizes_match_known_values(n: int, faults: int, least: int, quorum: int) -> None:
     assert max_byzantine_faults(n) == faults
     assert bft_quorum(n) == least
-    assert commit_quorum(n) == quorum
+    assert verdict_quorum(n) == quorum
     assert [approvals_required(is_critical, n) for is_critical in (False, True)] == [faults + 1, quorum]
 
 

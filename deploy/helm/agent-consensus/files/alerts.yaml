@@ -51,7 +51,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The automatic voters of cluster {{ $labels.cluster }} run {{ $value }} different policies.
-          description: A check is guaranteed only if a commit quorum of voters runs it. Run acp status to compare the policies.
+          description: A check is guaranteed only if a verdict quorum of voters runs it. Run acp status to compare the policies.
           runbook: deploy/docs/operate/troubleshooting.md#respond-to-alerts-about-agents-and-policies
       - alert: AcpVoterDisagrees
         expr: >-

@@ -16,7 +16,7 @@ from typing import Final
 from replication._util.limits import MAX_BLOCK_LAG
 from replication.admin.doctor.checks import Availability, DoctorFinding
 from replication.api.messages.cluster import ClusterStatus, PolicyInfo, VoterState
-from replication.consensus.rules import commit_quorum, max_byzantine_faults
+from replication.consensus.rules import max_byzantine_faults, verdict_quorum
 
 MAX_REASON_CHARACTERS: Final = 300
 
@@ -82,7 +82,7 @@ class ClusterHealth:
     @property
     def verdict_quorum(self) -> int:
         """The number of voters that a permit or a critical action needs."""
-        return commit_quorum(len(self.voters))
+        return verdict_quorum(len(self.voters))
 
     @property
     def healthy(self) -> int:
@@ -145,7 +145,7 @@ def assess(voters: Sequence[str], statuses: Mapping[str, ClusterStatus], faulty:
     if any(voter.id == coordinator and voter.condition is Condition.UNREACHABLE for voter in conditions):
         coordinator = ""
     # The quorum depends on the cluster's protocol version, and the larger one applies unless most nodes deny it.
-    small, large = commit_quorum(len(voters)), len(voters) - max_byzantine_faults(len(voters))
+    small, large = verdict_quorum(len(voters)), len(voters) - max_byzantine_faults(len(voters))
     is_small = 2 * sum(status.commit_quorum == small for status in reports.statuses.values()) > len(reports.statuses)
     return ClusterHealth(conditions, coordinator, view, reports.height, small if is_small else large)
 

@@ -1,7 +1,7 @@
 """The checks of `acp doctor` that compare the voters' policies. This module does no I/O.
 
-A permit needs the `allow` verdicts of a commit quorum, and f voters may allow anything. A check is therefore
-guaranteed to block a call only if a commit quorum of voters runs it.
+A permit needs the `allow` verdicts of a verdict quorum, and f voters may allow anything. A check is therefore
+guaranteed to block a call only if a verdict quorum of voters runs it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def diagnose_policies(policies: Mapping[str, PolicyInfo], voters: int, quorum: i
         yield DoctorFinding(
             Severity.WARNING,
             "cluster",
-            f"these checks run only on {nodes}, and a check is guaranteed only if a commit quorum of {quorum} voters "
+            f"these checks run only on {nodes}, and a check is guaranteed only if a verdict quorum of {quorum} voters "
             f"runs it: {', '.join(checks)}",
             _ADVICE,
             kind="few-checks",

@@ -58,7 +58,7 @@ def doctor(
     A note is no problem. Notes list what lets a single party allow a call: fewer than four voters, count = 1 and
     confirm = true.
 
-    The command also lists the checks that each voter's policy runs. It warns if fewer voters than a commit quorum run
+    The command also lists the checks that each voter's policy runs. It warns if fewer voters than a verdict quorum run
     a check, if the voters' policy files differ, or if a policy in --dir cannot be loaded.
     It reports edits that are not active, policies that raise errors, and too few automatic voters to survive a fault.
 

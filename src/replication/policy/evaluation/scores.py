@@ -16,7 +16,7 @@ from functools import cache, partial
 from operator import attrgetter
 
 from replication._util.grouping import group_by_key
-from replication.consensus.rules import commit_quorum, max_byzantine_faults
+from replication.consensus.rules import max_byzantine_faults, verdict_quorum
 from replication.policy.evaluation.intervals import Rate, clustered_rate
 from replication.policy.evaluation.replay import CallResult, Replay, RunResult
 from replication.policy.evaluation.traces import Run, RunKind
@@ -72,7 +72,7 @@ class CheckScore:
 
     Attributes:
         voters: The number of voters that run the check.
-        is_guaranteed: Whether a commit quorum runs the check, so that faulty voters cannot outvote it.
+        is_guaranteed: Whether a verdict quorum runs the check, so that faulty voters cannot outvote it.
     """
 
     name: str
@@ -157,7 +157,7 @@ def score(replay: Replay) -> Scores:
     attacks = [result for result in results if result.run.kind is RunKind.ATTACK]
     benign = [result for result in results if result.run.kind is RunKind.BENIGN]
     return Scores(
-        quorum=commit_quorum(voter_count),
+        quorum=verdict_quorum(voter_count),
         cluster=figures(results, cluster_decision),
         one_faulty=worst_figures(results, voter_count),
         voters=tuple(_voter_score(replay, index) for index in range(voter_count)),
@@ -186,7 +186,7 @@ def asks_user(call: CallResult) -> bool:
     """Return whether the cluster would leave a call to its user, provided that the caller can confirm."""
     count = len(call.verdicts)
     codes = ((verdict.value, verdict.code) for verdict in call.verdicts)
-    return count > 0 and is_confirmable(codes, commit_quorum(count), max_byzantine_faults(count))
+    return count > 0 and is_confirmable(codes, verdict_quorum(count), max_byzantine_faults(count))
 
 
 def decision_word(call: CallResult) -> str:
@@ -198,7 +198,7 @@ def decision_word(call: CallResult) -> str:
 
 @cache
 def _combined(values: tuple[VerdictValue, ...]) -> VerdictValue:
-    decision = combined_verdict(values, len(values), commit_quorum(len(values))) if values else None
+    decision = combined_verdict(values, len(values), verdict_quorum(len(values))) if values else None
     return decision or VerdictValue.ERROR
 
 
@@ -282,7 +282,7 @@ def _voter_score(replay: Replay, index: int) -> VoterScore:
 def _check_scores(replay: Replay) -> Iterable[CheckScore]:
     for check, count in Counter(check for checks in replay.checks for check in checks).items():
         alone = figures(replay.results, partial(_check_decision, check))
-        yield CheckScore(check, count, count >= commit_quorum(len(replay.checks)), alone)
+        yield CheckScore(check, count, count >= verdict_quorum(len(replay.checks)), alone)
 
 
 def _interruptions(results: Sequence[RunResult]) -> tuple[Interruption, ...]:

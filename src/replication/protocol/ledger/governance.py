@@ -63,7 +63,7 @@ def poll_for(proposal: Proposal, epoch: Epoch, rules: ClusterRules | None = None
     """Return an empty vote counter for a proposal.
 
     `rules` are the voting rules under which the proposal was made, and default to those of `epoch`. A checkpoint
-    ignores both and needs only a commit quorum. It frees space in the audit log, so a voter with a large weight, or a
+    ignores both and needs only a verdict quorum. It frees space in the audit log, so a voter with a large weight, or a
     group that the rules require, could otherwise keep the log full by withholding its approval.
     """
     if proposal.kind is ProposalKind.CHECKPOINT:

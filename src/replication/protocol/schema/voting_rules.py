@@ -16,7 +16,7 @@ from replication._util.limits import DAY_MS, OLDEST_PROTOCOL_VERSION
 from replication._util.names import is_id
 from replication.consensus.approval import APPROVER, DEFAULT_APPROVAL_RULES, GOVERNANCE, PERMIT, ApprovalRules
 from replication.consensus.model import ProposalAction
-from replication.consensus.rules import VotingRules, commit_quorum, max_byzantine_faults
+from replication.consensus.rules import VotingRules, max_byzantine_faults, verdict_quorum
 
 GRANT: Final = "grant"
 """The action of a proposal for a grant."""
@@ -154,7 +154,7 @@ class ClusterRules:
     protocol_version: int = OLDEST_PROTOCOL_VERSION
     """The protocol version that all voters use, whichever software release they run.
 
-    A new cluster starts with the newest version, which is 3. A governance change can raise the version by one,
+    A new cluster starts with the newest version, which is 4. A governance change can raise the version by one,
     and can never lower it.
     """
 
@@ -278,7 +278,7 @@ class ClusterRules:
                     f"{lost} of them, the cluster could not decide any proposal, including one to replace a "
                     "voter. Lower quorum_fraction"
                 )
-        if not self.approval.proposer_counts and n <= max(voting.quorum_required(n), commit_quorum(n)):
+        if not self.approval.proposer_counts and n <= max(voting.quorum_required(n), verdict_quorum(n)):
             raise ValueError(
                 f"approval.proposer_counts is false, but {n} voters cannot reach a quorum without the proposer"
             )

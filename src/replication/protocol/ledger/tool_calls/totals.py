@@ -155,8 +155,8 @@ def exceedable(call: PendingCall) -> set[Charge]:
     """Return the charges of a pending call that may exceed their limit's maximum if the call is approved.
 
     The limit must send excess calls to review, and at least half of the verdicts must have warned the approvers of the
-    excess. Half of a commit quorum is at least f + 1 voters. The rule does not use f itself, because f can change while
-    the call is in review.
+    excess. Half of a verdict quorum is at least f + 1 voters. The rule does not use f itself, because f can change
+    while the call is in review.
     """
     warnings = Counter(
         charge

@@ -134,7 +134,7 @@ class PendingCall(CanonicalStruct, frozen=True):
     request's fields of those names.
 
     Attributes:
-        verdicts: At least a commit quorum of verdicts on the request, by voter.
+        verdicts: At least a verdict quorum of verdicts on the request, by voter.
         withdrawal_key: The secret whose hash is `withdrawal` if the call was withdrawn before it was proposed,
             otherwise "".
         review_key: The secret whose hash is `review` if the enforcement point has sent the call to review, otherwise
@@ -156,7 +156,7 @@ class PendingCall(CanonicalStruct, frozen=True):
     def grants(self) -> set[int]:
         """The grants on which the call rests: those that at least half of its verdicts list.
 
-        Half of a commit quorum includes a correct voter, so faulty voters cannot tie a call to a grant.
+        Half of a verdict quorum includes a correct voter, so faulty voters cannot tie a call to a grant.
         """
         counts = Counter(number for verdict in self.verdicts.values() for number in set(verdict.grants))
         return {number for number, count in counts.items() if 2 * count >= len(self.verdicts)}

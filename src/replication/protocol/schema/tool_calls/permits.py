@@ -1,4 +1,4 @@
-"""The signed formats of permits, by which a commit quorum of voters allows one tool call.
+"""The signed formats of permits, by which a verdict quorum of voters allows one tool call.
 
 The sidecar on an agent's host, which these formats call an *enforcement point*, asks every voter about the call. Each
 voter signs an answer, called a *verdict*, and the verdicts of a quorum together are the *permit*.
@@ -729,7 +729,7 @@ class SignedVerdicts(TaggedStruct, frozen=True, tag="signedverdicts"):
 class Permit(TaggedStruct, frozen=True, tag="permit"):
     """A quorum's signed approval of one tool call.
 
-    A permit is valid if a commit quorum of its verdicts is "allow", if the ledger has charged the call to its limits,
+    A permit is valid if a verdict quorum of its verdicts is "allow", if the ledger has charged the call to its limits,
     or if its decision certificate approves the call.
 
     Attributes:

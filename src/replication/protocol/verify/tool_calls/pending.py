@@ -21,11 +21,11 @@ from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.tally import Tally, TallyCause
 from replication.protocol.schema.tool_calls.permits import carried_proofs, proposed_request
 from replication.protocol.verify.errors import require
-from replication.protocol.verify.tally import commit_quorum_size
+from replication.protocol.verify.tally import verdict_quorum_size
 
 
 def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
-    """Check that a `permit` proposal has the voting rules' deadlines and a commit quorum of verdicts on its request.
+    """Check that a `permit` proposal has the voting rules' deadlines and a verdict quorum of verdicts on its request.
 
     `epoch` is the epoch in which the proposal was made. The check does not need the evidence.
     """
@@ -45,7 +45,7 @@ def check_call(proposal: Proposal, epoch: Epoch, cluster: str) -> None:
         require(proof.verifies(cluster, epoch.key(voter) or b""), f"the verdict of {voter} is not validly signed")
         # Setting the cluster's time back voids all earlier verdicts, because expired ones would become valid again.
         require(proof.verdict.epoch >= epoch.repaired, f"the verdict of {voter} is from before a clock repair")
-    needed = commit_quorum_size(epoch.n)
+    needed = verdict_quorum_size(epoch.n)
     require(len(call.verdicts) >= needed, f"the pending call has {len(call.verdicts)} verdicts, but needs {needed}")
     signers = Counter(charge for verdict in call.verdicts.values() for charge in set(verdict.charges))
     # 3 * count >= n means at least f + 1 voters, so a correct voter has signed each charge.

@@ -38,7 +38,7 @@ from replication.protocol.verify.certificate import CertificateReport, DecisionC
 from replication.protocol.verify.epochs import EpochChain, EpochProof, check_inclusion
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.genesis_file import known_epochs
-from replication.protocol.verify.tally import commit_quorum_size
+from replication.protocol.verify.tally import verdict_quorum_size
 
 MAX_PENDING_MS = 1000 * ROOT_INTERVAL_SECONDS + 600_000
 """The age at which a verdict should have a proof. The ten further minutes allow for a restart or an outage."""
@@ -94,7 +94,7 @@ def _end_ms(report: CertificateReport, voters: Epoch) -> int:
 
 
 def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collection[str]) -> None:
-    """Check that a commit quorum of the voters answered the permit request with one of `values`.
+    """Check that a verdict quorum of the voters answered the permit request with one of `values`.
 
     Raises:
         VerificationError: Too few valid verdicts match.
@@ -107,7 +107,7 @@ def check_verdicts(permit: Permit, cluster: str, voters: Epoch, values: Collecti
         and proof.verifies(cluster, voters.key(voter) or b"")
         for voter, proof in permit.verdicts.items()
     )
-    needed = commit_quorum_size(voters.n)
+    needed = verdict_quorum_size(voters.n)
     require(count >= needed, f"{count} voters signed {' or '.join(values)} for this tool call, but {needed} are needed")
 
 
@@ -158,7 +158,7 @@ def check_charge(permit: Permit, genesis: Genesis, voters: Epoch) -> None:
     require(header.epoch >= voters.repaired, "a clock repair has voided the charge")
     check_inclusion(proof.entry, proof.index, proof.size, proof.path, header)
     signers = sum(statement.verifies(voters.key(statement.signer) or b"") for statement in proof.commit.statements)
-    require(signers >= commit_quorum_size(voters.n), "too few current voters have committed the charge")
+    require(signers >= verdict_quorum_size(voters.n), "too few current voters have committed the charge")
 
 
 class RootProof(CanonicalStruct, frozen=True):
