@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.conftest import MakeCluster
 from tests.support import acp_processes
 from tests.support.admin.issuer import free_address, issuer_of
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 
 from acp_harness.faults.kinds.hosts import add_host
 from replication.admin.enrollment.provision import configure
@@ -193,6 +193,29 @@ def test_added_voter_takes_the_place_of_a_killed_voter(growing: GrowingCluster) 
     with Client(growing.config("node-5")) as client:
         assert verify_certificate(client.certificate(number).text.encode(), growing.cluster.genesis).authorizes
     growing.verify("node-1", "node-5")
+
+
+def test_removal_of_a_live_voter_is_not_approved_until_a_dead_voter_returns(growing: GrowingCluster) -> None:
+    """The three voters that would remain must all sign, so they could not even undo the removal."""
+    cluster, live = growing.cluster, ("node-1", "node-2", "node-3")
+    cluster.kill("node-4")
+    with cluster.client() as client:
+        for node in live:
+            until(lambda node=node: not client.status(node=node).voters[3].reachable, f"{node} misses node-4")
+        removal = client.get_proposal(growing.acp("admin", "voters", "remove", "node-3", "--json")["id"])
+        for node in live:
+            wait_for_proposal(client, removal, node)
+            refused = cluster.acp("vote", removal.id, "approve", "--node", node, "--yes")
+            assert refused.code == ExitCode.CONFLICT
+            assert "3 of 3 voters must sign, but node-4 is unreachable" in refused.err
+        until(lambda: "node-4 is unreachable" in cluster.acp("doctor", "--json").out, "the doctor names the reason")
+        growing.decide("agent-1", "node-1")
+        assert not client.get_proposal(removal.id).votes
+
+        cluster.start_node("node-4")  # The policies' approvals follow without a new proposal.
+        until(lambda: client.epoch().ids == ("node-1", "node-2", "node-4"), "node-3 is removed")
+    cluster.kill("node-3")
+    growing.decide("agent-2", "node-4")
 
 
 @pytest.mark.timeout(900)  # The test makes six membership changes.

@@ -164,7 +164,7 @@ def test_floods_on_small_volumes_stop_only_their_own_party(cluster: Cluster, tmp
     full = ledger_bytes(cluster)
     assert full < AUDIT_LOG_MIB * 2**20
     fillers = [fill(cluster.node_dir(node), leave_bytes=2**20) for node in CORRECT]
-    for node in CORRECT[:2]:  # Two of the three remaining voters are a quorum.
+    for node in CORRECT[:2]:  # Two of the three remaining voters approve a checkpoint.
         (tmp_path / f"archives-{node}").unlink()
     until(lambda: ledger_bytes(cluster) < full // 4, "the archives free the space", 120)
     for filler in fillers:

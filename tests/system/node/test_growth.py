@@ -1,16 +1,17 @@
-"""A team with one voter and one approver grows to four voters, or loses its only voter.
+"""A team with one voter and one approver grows to four or seven voters, or loses its only voter.
 
 tests/engines/test_systemd.py follows the deployment guide through the same growth.
 """
 
 from __future__ import annotations
 
+import json
 import re
 import secrets
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -24,6 +25,7 @@ from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
+from replication.consensus.rules import commit_quorum, max_byzantine_faults
 
 pytestmark = pytest.mark.cluster
 
@@ -49,6 +51,7 @@ class Team:
         self.console = free_address()
         self.phone = Phone(Visitor(f"https://{self.console}"))
         self.permits = PermitClient(self.sidecar)
+        self.ordered = 0
 
     def found(self, cluster: IssuedCluster, *options: object, executors: Sequence[str] = ()) -> None:
         self.cluster = cluster
@@ -95,6 +98,7 @@ class Team:
         wait_for(lambda: proposal in str(self.chat.received), "the notification")
         wait_for(lambda: self.phone.approve(proposal), "the call's page")
         self.permits.permit(AGENT, "order", {"total": 900}, conversation=conversation)
+        self.ordered += 900
 
     def order_until(self, stop: threading.Event) -> int:
         """Make limited and unlimited calls without retries, and return the total of the orders."""
@@ -112,6 +116,48 @@ class Team:
                 self.permits.permit(AGENT, "order", {"total": 600}, wait=False)
             self.permits.withdraw(pending.value.call)
 
+    @contextmanager
+    def load(self) -> Iterator[None]:
+        """Make calls of every kind during the block. None of them may fail."""
+        stop = threading.Event()
+        with ThreadPoolExecutor() as pool:
+            orders = [pool.submit(self.order_until, stop) for _ in range(2)]
+            reviews = pool.submit(self.request_reviews_until, stop)
+            try:
+                yield
+            finally:
+                stop.set()
+        reviews.result()
+        self.ordered += sum(order.result() for order in orders)
+
+    def approve_voter(self, number: int, *, starts: bool = False) -> None:
+        """Let a host join, and approve it on the first voters. With `starts`, its node runs before the approval."""
+        proposal = self.cluster.join("node", f"node-{number}")["proposal_id"]
+        if starts:
+            self.cluster.start_node(f"node-{number}")
+        self.cluster.approve(proposal, *(f"node-{voter + 1}" for voter in range(commit_quorum(number - 1))))
+
+    def add_voter(self, number: int) -> None:
+        self.approve_voter(number, starts=True)
+        self.cluster.wait_until_ready(f"node-{number}")
+
+    def join_after_return(self, number: int, away: str) -> None:
+        """Start an approved voter, which must wait for the stopped voter `away`, and join once that one is back."""
+        cluster, joiner = self.cluster, f"node-{number}"
+        cluster.start_node(joiner)
+
+        def waits(*host: object) -> bool:
+            findings = json.loads(cluster.run("doctor", "--json", *host, check=False).stdout)
+            return any(item["subject"] == joiner and item["message"].endswith(f"waits for {away}") for item in findings)
+
+        with ConnectionOptions(node_dir=cluster.root / joiner).open() as own:
+            wait_for(lambda: own.status().signing_disabled_reason.endswith(f"waits for {away}"), "the others' heights")
+        wait_for(lambda: waits("--node-dir", cluster.root / joiner), f"the doctor on {joiner} to name {away}")
+        wait_for(lambda: waits("--dir", cluster.root / "console"), f"the doctor on another host to name {away}")
+        assert cluster.json("admin", "voters", "list", "--node-dir", cluster.root / "node-1")["pending_voters"]
+        cluster.start_node(away)
+        cluster.wait_until_ready(away, joiner)
+
     def used(self, voter: str) -> int:
         return int(self.cluster.json("policy", "limits", "--node-dir", self.cluster.root / voter)["limits"][0]["used"])
 
@@ -127,27 +173,31 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield team
 
 
-def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(team: Team) -> None:
+@pytest.mark.parametrize("voters", [4, pytest.param(7, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
+def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(team: Team, voters: int) -> None:
     cluster = team.cluster
-    stop = threading.Event()
-    with ThreadPoolExecutor() as pool:
-        loads = [pool.submit(team.order_until, stop) for _ in range(2)]
-        reviews = pool.submit(team.request_reviews_until, stop)
-        try:
-            for name, votes in (("node-2", 1), ("node-3", 2), ("node-4", 2)):
-                proposal = cluster.join("node", name)["proposal_id"]
-                cluster.start_node(name)
-                cluster.approve(proposal, *("node-1", "node-2")[:votes])
-                cluster.wait_until_ready(name)
-        finally:
-            stop.set()
-    reviews.result()
-    total = 900 + sum(load.result() for load in loads)
-    wait_for(lambda: team.used("node-4") == total, "the limit's total")
+    with team.load():
+        team.add_voter(2)
+        team.add_voter(3)
+        team.approve_voter(4)
+    # Three voters commit nothing while one is away, but two of them still permit a call that needs no record.
+    cluster.stop("node-3")
+    team.permits.permit(AGENT, "look_up", {}, wait=False)
+    team.join_after_return(4, away="node-3")
+    if voters == 7:
+        with team.load():
+            team.add_voter(5)
+            # The sixth voter does not raise f, so it joins at once, and node-5 misses three epochs.
+            cluster.stop("node-5")
+            team.add_voter(6)
+            team.approve_voter(7)
+            team.join_after_return(7, away="node-5")
+    wait_for(lambda: team.used(f"node-{voters}") == team.ordered, "the limit's total")
     report = cluster.json("audit", "verify", "--dir", cluster.root / "console")
-    assert [node["result"] for node in report["nodes"]] == ["valid"] * 4
+    assert [node["result"] for node in report["nodes"]] == ["valid"] * voters
 
-    cluster.stop("node-1")
+    for number in range(max_byzantine_faults(voters)):
+        cluster.stop(f"node-{number + 1}")
     cluster.stop("issuer")
     team.order_with_review()
     team.restart_clients()
