@@ -124,15 +124,18 @@ def test_rolling_upgrade_loses_no_decisions(releases: list[dict[str, str]], tmp_
         try:
             upgrade("node-1")
             upgrade("node-2")
-            # The proposal is premature. The two old nodes must not approve it, either by policy or manually.
+            # The proposal is premature. No node may approve it, either by policy or manually.
             change = propose_the_next_version(cluster, tmp_path / "rules.toml")
             see_more_decisions()
             with cluster.client() as client:
-                assert not wait_for_proposal(client, client.get_proposal(change), "node-3").decided
+                for node in "node-1", "node-3":
+                    assert not wait_for_proposal(client, client.get_proposal(change), node).votes
                 verify_export((f"{line}\n".encode() for line in client.export_chain(node="node-1")), cluster.genesis)
-            assert "Upgrade the node" in cluster.acp("vote", change, "approve", "--node", "node-3", "--yes").err
+            for node in "node-1", "node-3":
+                refused = cluster.acp("vote", change, "approve", "--node", node, "--yes")
+                assert f"node-3 needs a release that supports protocol version {NEXT}" in refused.err
 
-            # The third approval ends the epoch. The remaining old node must exit and log the reason.
+            # With a third new node, the three approve. The remaining old node must exit and log the reason.
             cluster.stop("node-3")
             cluster.local.children[cluster.node_dir("node-3")] = spawn_node(cluster.node_dir("node-3"), environment=new)
             assert cluster.wait_for_exit("node-4") == ExitCode.OPERATOR

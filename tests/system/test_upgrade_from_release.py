@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import subprocess
 import threading
 from collections.abc import Iterator
@@ -11,19 +13,25 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from tests.support.admin.issuer import issuer_of
 from tests.support.last_release import LAST_PROTOCOL_VERSION, LAST_RELEASE, OLDEST_RELEASE, extract_release
-from tests.support.real_cluster import WAIT_SECONDS, Cluster, until
+from tests.support.real_cluster import WAIT_SECONDS, Cluster, until, wait_for_proposal
 from tests.system.test_upgrade import start
 
 from replication import __version__
 from replication._util.limits import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
-from replication.admin.local.local_cluster import ACP
+from replication.admin.local.local_cluster import ACP, spawn_node
+from replication.cli.common.connection import ConnectionOptions
+from replication.cli.common.main import ExitCode
 from replication.consensus.model import Decision
+from replication.consensus.rules import commit_quorum
 from replication.protocol.verify.genesis_file import load_genesis
 
 pytestmark = [pytest.mark.cluster, pytest.mark.external]
 
 POLICY = '[[proposal]]\nwhen = "target != \'undecided\'"\nvote = "approve"\nreason = "test"\n'
+
+UPGRADE_ADVICE = "Install the newer release"
 
 SLOW_VOTER = """\
 import asyncio
@@ -52,12 +60,14 @@ def acp(release: dict[str, str], *arguments: str | Path) -> str:
 
 
 @contextmanager
-def running_cluster(release: dict[str, str], protocol_version: int, tmp_path: Path) -> Iterator[Cluster]:
+def running_cluster(
+    release: dict[str, str], protocol_version: int, tmp_path: Path, voters: int = 4
+) -> Iterator[Cluster]:
     """Create and start a cluster with a release's own code."""
     directory, policy, rules = (tmp_path / name for name in ("cluster", "policy.toml", "rules.toml"))
     policy.write_text(POLICY)
     rules.write_text(f"protocol_version = {protocol_version}\n")
-    acp(release, "init", directory, "--policy", policy, "--rules", rules)
+    acp(release, "init", directory, "--nodes", str(voters), "--policy", policy, "--rules", rules)
     cluster = Cluster(directory, load_genesis(directory / "genesis.json"))
     assert cluster.genesis.epoch.rules.protocol_version == protocol_version
     try:
@@ -67,19 +77,81 @@ def running_cluster(release: dict[str, str], protocol_version: int, tmp_path: Pa
         cluster.local.stop()
 
 
-def activate_the_newest_protocol(cluster: Cluster, file: Path) -> None:
-    setting = f"protocol_version = {PROTOCOL_VERSION}"
+class Load:
+    """A thread that decides one proposal after another. No decision may fail."""
+
+    def __init__(self, cluster, threads):
+        self.decisions = {}
+        self.is_over = threading.Event()
+        self.thread = threads.submit(self._decide, cluster)
+
+    def _decide(self, cluster):
+        while not self.is_over.wait(0.1):
+            self.decisions[cluster.decide().id] = Decision.APPROVED
+
+    def see_more_decisions(self):
+        count = len(self.decisions)
+        until(lambda: len(self.decisions) >= count + 3 or (self.thread.done() and self.thread.result()), "decisions")
+
+
+@contextmanager
+def under_load(cluster):
+    with ThreadPoolExecutor() as threads:
+        load = Load(cluster, threads)
+        try:
+            load.see_more_decisions()
+            yield load
+            load.see_more_decisions()
+        finally:
+            load.is_over.set()
+        load.thread.result(WAIT_SECONDS)
+
+
+def upgrade(cluster, load, *nodes):
+    """Restart one node after another with this release. The others decide while it is down."""
+    with cluster.client() as client:
+        for node in nodes:
+            assert client.status(node=node).version == f"{LAST_RELEASE}+old"
+            cluster.stop(node)
+            load.see_more_decisions()
+            cluster.start_node(node)
+            cluster.wait_until_ready()
+            assert client.status(node=node).version == __version__
+            load.see_more_decisions()
+
+
+def protocol_version_of(cluster):
+    with cluster.client() as client:
+        return client.epoch().rules.protocol_version
+
+
+def propose_version(cluster, version):
+    """Propose the current voting rules with another protocol version, as upgrade.md says."""
+    file = cluster.directory.with_name("rules.toml")
     shown = cluster.acp("admin", "rules", "show").out
-    file.write_text(shown.replace(f"protocol_version = {cluster.genesis.epoch.rules.protocol_version}", setting))
-    cluster.approve_command("rules", "propose", str(file))
-    until(lambda: setting in cluster.acp("admin", "rules", "show").out, "the version is active")
+    file.write_text(re.sub(r"protocol_version = \d+", f"protocol_version = {version}", shown))
+    return cluster.acp("admin", "rules", "propose", str(file), "--node", "node-1")
 
 
-def require_valid_logs(cluster: Cluster, decisions: dict[str, Decision]) -> None:
+def approve(cluster, proposal, *nodes):
+    """Approve with this release's command. A voter refuses until it is in contact with enough upgraded voters."""
+    for node in nodes:
+        until(lambda node=node: cluster.acp("vote", proposal, "approve", "--node", node, "--yes").code == 0, node)
+
+
+def activate(cluster, version):
+    proposed = propose_version(cluster, version)
+    assert proposed.code == 0, proposed.err
+    approve(cluster, proposed.out.strip(), *cluster.ids[: commit_quorum(len(cluster.ids))])
+    until(lambda: protocol_version_of(cluster) == version, f"version {version} is active")
+
+
+def require_valid_logs(cluster: Cluster, decisions: dict[str, Decision], voters: int = 4) -> None:
+    """Verify every log from its first entry, and find the decisions in it."""
     cluster.verify()
     cluster.require(decisions, *cluster.ids)
     report = cluster.acp("audit", "verify", "--json").json
-    assert [(node["result"], node["detail"]) for node in report["nodes"]] == [("valid", "")] * 4
+    assert [(node["result"], node["detail"]) for node in report["nodes"]] == [("valid", "")] * voters
 
 
 @pytest.mark.parametrize(
@@ -87,42 +159,102 @@ def require_valid_logs(cluster: Cluster, decisions: dict[str, Decision]) -> None
 )
 def test_cluster_of_the_last_release_upgrades_node_by_node_under_load(protocol_version: int, tmp_path: Path) -> None:
     old = environment_of(LAST_RELEASE, tmp_path)
-    decisions: dict[str, Decision] = {}
-    is_over = threading.Event()
-
-    def keep_deciding() -> None:
-        while not is_over.wait(0.1):
-            decisions[cluster.decide().id] = Decision.APPROVED
-
-    def see_more_decisions() -> None:
-        count = len(decisions)
-        until(lambda: len(decisions) >= count + 3 or (load.done() and load.result()), "more decisions")
-
-    with (
-        running_cluster(old, protocol_version, tmp_path) as cluster,
-        ThreadPoolExecutor() as threads,
-        cluster.client() as client,
-    ):
-        load = threads.submit(keep_deciding)
-        try:
-            for node in cluster.ids:
-                see_more_decisions()
-                assert client.status(node=node).version == f"{LAST_RELEASE}+old"
-                cluster.stop(node)
-                see_more_decisions()
-                start(cluster, dict(os.environ), node)
-                assert client.status(node=node).version == __version__
+    with running_cluster(old, protocol_version, tmp_path) as cluster:
+        with under_load(cluster) as load:
+            upgrade(cluster, load, *cluster.ids)
             # Until the activation, the last release's client still decides, and verifies what the new nodes write.
             proposal = acp(old, "propose", "quarantine", "agent-8", "--wait", "--dir", cluster.directory)
-            decisions[proposal] = Decision.APPROVED
+            load.decisions[proposal] = Decision.APPROVED
             acp(old, "audit", "verify", "--dir", cluster.directory)
-            if protocol_version < PROTOCOL_VERSION:
-                activate_the_newest_protocol(cluster, tmp_path / "rules.toml")
-            see_more_decisions()
-        finally:
-            is_over.set()
-        load.result(WAIT_SECONDS)
-        require_valid_logs(cluster, decisions)
+            if protocol_version + 1 < PROTOCOL_VERSION:
+                assert propose_version(cluster, PROTOCOL_VERSION).code == ExitCode.CONFLICT
+            for version in range(protocol_version + 1, PROTOCOL_VERSION + 1):
+                activate(cluster, version)
+                load.see_more_decisions()
+        require_valid_logs(cluster, load.decisions)
+
+
+@pytest.mark.slow
+def test_three_voters_activate_only_once_all_are_upgraded_and_then_grow_to_four(tmp_path):
+    old = environment_of(LAST_RELEASE, tmp_path)
+    with (
+        running_cluster(old, LAST_PROTOCOL_VERSION, tmp_path, voters=3) as cluster,
+        issuer_of(cluster.directory) as hosts,
+        cluster.client() as client,
+    ):
+        with under_load(cluster) as load:
+            upgrade(cluster, load, "node-1", "node-2")
+            # Two approvals would start an epoch that needs the third voter, which cannot run it.
+            change = propose_version(cluster, PROTOCOL_VERSION).out.strip()
+            for node in cluster.ids:
+                wait_for_proposal(client, client.get_proposal(change, node="node-1"), node)
+                refused = cluster.acp("vote", change, "approve", "--node", node, "--yes")
+                advice = "Upgrade the node" if node == "node-3" else "node-3 needs a release that supports protocol"
+                assert (refused.code, advice in refused.err) == (ExitCode.CONFLICT, True), refused
+            upgrade(cluster, load, "node-3")
+
+            # Any two of three voters sign for this epoch, so it cannot bear the faulty voter that four tolerate.
+            hosts.policy = "--policy", tmp_path / "policy.toml"
+            approve(cluster, hosts.join("node", "node-4")["proposal_id"], "node-1", "node-2")
+            hosts.start_node("node-4")
+            reason = f"grows to 4 voters only after its voters have approved protocol_version = {PROTOCOL_VERSION}"
+            for host in ("--dir", cluster.directory), ("--node-dir", hosts.root / "node-4"):
+                until(lambda host=host: reason in hosts.run("doctor", "--json", *host, check=False).stdout, reason)
+            load.see_more_decisions()
+            assert client.epoch().ids == cluster.ids
+
+            change = propose_version(cluster, PROTOCOL_VERSION).out.strip()
+            approve(cluster, change, "node-1", "node-2")
+            hosts.wait_until_ready("node-4")
+            until(lambda: "node-4" in client.epoch(), "node-4 is a voter")
+            sizes = [(epoch.rules.protocol_version, epoch.n, epoch.quorum) for epoch in client.epoch_chain().epochs]
+            assert sizes == [(3, 3, 2), (3, 3, 2), (4, 3, 3), (4, 4, 3)]
+            cluster.stop("node-2")
+            load.see_more_decisions()
+            cluster.start_node("node-2")
+            cluster.wait_until_ready()
+        require_valid_logs(cluster, load.decisions)
+        with ConnectionOptions(node_dir=hosts.root / "node-4").open() as joined:
+            assert load.decisions.keys() <= {item.id for item in joined.list_proposals(page_size=500) if item.approved}
+
+
+@pytest.mark.slow
+def test_activation_stops_an_old_node_and_verifier_and_leaves_an_old_sidecar_enforcing(tmp_path):
+    old = environment_of(LAST_RELEASE, tmp_path)
+    with running_cluster(old, LAST_PROTOCOL_VERSION, tmp_path) as cluster:
+        directory, gate = cluster.directory, cluster.node_dir("gate")
+        gate.mkdir(exist_ok=True)
+        sidecar = (*ACP, "sidecar", "--dir", str(directory), "--gate-dir", str(gate), f"--agent=*={cluster.sidecar}")
+        cluster.local.children[gate] = spawn_node(gate, sidecar, old)
+        until(lambda: cluster.permits().check("agent-1").allowed, "the old sidecar answers")
+        with under_load(cluster) as load:
+            upgrade(cluster, load, "node-1", "node-2", "node-3")
+            change = propose_version(cluster, PROTOCOL_VERSION).out.strip()
+            assert "Upgrade the node" in cluster.acp("vote", change, "approve", "--node", "node-4", "--yes").err
+            approve(cluster, change, "node-1", "node-2", "node-3")
+            assert cluster.wait_for_exit("node-4") == ExitCode.OPERATOR
+            assert UPGRADE_ADVICE in cluster.log("node-4")
+            load.see_more_decisions()
+            cluster.start_node("node-4")
+            cluster.wait_until_ready()
+
+            held = cluster.decide("agent-1").id
+            until(lambda: not cluster.permits().check("agent-1").allowed, "the old sidecar stops the agent")
+            until(lambda: cluster.permits().check("agent-2").allowed, "the old sidecar lets another agent run")
+            cluster.stop("gate")
+            assert cluster.start_gate().check("agent-2").allowed
+        require_valid_logs(cluster, load.decisions)
+
+        export, certificate = tmp_path / "audit.jsonl", tmp_path / "decision.json"
+        assert cluster.acp("audit", "export", "-o", str(export)).code == 0
+        assert cluster.acp("proposal", "certificate", held, "-o", str(certificate)).code == 0
+        genesis = shutil.copy(directory / "genesis.json", tmp_path)  # An auditor has no epochs.json.
+        acp(old, "verify", certificate, "--genesis", genesis)  # A certificate needs no replay of the ledger's rules.
+        for command in ("verify", export, "--genesis", genesis), ("audit", "verify", "--dir", directory):
+            acp(dict(os.environ), *command)
+            refused = subprocess.run([*ACP, *command], env=old, capture_output=True, text=True, check=False)
+            assert refused.returncode == ExitCode.OPERATOR, refused
+            assert UPGRADE_ADVICE in " ".join((refused.stdout + refused.stderr).split()), refused
 
 
 def test_cluster_of_the_oldest_release_continues_after_all_its_nodes_were_stopped(tmp_path: Path) -> None:
@@ -149,6 +281,7 @@ def test_cluster_of_the_oldest_release_continues_after_all_its_nodes_were_stoppe
 
         assert cluster.acp("policy", "reload", "--policy", str(voter_file), "--node", "node-4").code == 0
         assert not decide_and_count_late_votes()
-        activate_the_newest_protocol(cluster, tmp_path / "rules.toml")
+        for version in range(OLDEST_PROTOCOL_VERSION + 1, PROTOCOL_VERSION + 1):
+            activate(cluster, version)
         until(decide_and_count_late_votes, "the slow voter's dissent is recorded")
         require_valid_logs(cluster, decisions)
