@@ -100,6 +100,11 @@ def test_paths_system_file_needs_review_only_for_acting_tool(path: str) -> None:
     assert (outcome(path), outcome(path, reads=False)) == ("pass", "review")
 
 
+@pytest.mark.parametrize("path", ["demo/node-1/epochs.json", "/etc/acp/epochs.json"])
+def test_paths_stored_epochs_need_review_only_for_acting_tool(path: str) -> None:
+    assert (outcome(path), outcome(path, reads=False)) == ("pass", "review")
+
+
 def test_paths_keys_in_real_layout_are_denied(tmp_path: Path) -> None:
     tokens = TokenStore(tmp_path)
     tokens.create("agent")
