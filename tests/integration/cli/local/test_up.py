@@ -74,9 +74,9 @@ def test_up_with_policy_that_would_drop_approvers_is_refused() -> None:
     assert installed() == {OLD}
 
 
-@pytest.mark.parametrize(("rules", "version"), [(None, 3), ("", 3), ("protocol_version = 2", 2)])
+@pytest.mark.parametrize(("rules", "version"), [(None, 4), ("", 4), ("protocol_version = 2", 2)])
 @pytest.mark.parametrize("command", ["init new", "up --dir new"])
-def test_new_cluster_has_protocol_3_unless_its_rules_state_another(
+def test_new_cluster_has_protocol_4_unless_its_rules_state_another(
     command: str, rules: str | None, version: int
 ) -> None:
     Path("new.toml").write_text(rules or "")
