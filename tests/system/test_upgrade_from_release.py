@@ -24,7 +24,7 @@ from replication.admin.local.local_cluster import ACP, spawn_node
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
 from replication.consensus.model import Decision
-from replication.consensus.rules import commit_quorum
+from replication.consensus.rules import verdict_quorum
 from replication.protocol.verify.genesis_file import load_genesis
 
 pytestmark = [pytest.mark.cluster, pytest.mark.external]
@@ -142,7 +142,7 @@ def approve(cluster, proposal, *nodes):
 def activate(cluster, version):
     proposed = propose_version(cluster, version)
     assert proposed.code == 0, proposed.err
-    approve(cluster, proposed.out.strip(), *cluster.ids[: commit_quorum(len(cluster.ids))])
+    approve(cluster, proposed.out.strip(), *cluster.ids[: verdict_quorum(len(cluster.ids))])
     until(lambda: protocol_version_of(cluster) == version, f"version {version} is active")
 
 

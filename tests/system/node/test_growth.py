@@ -25,7 +25,7 @@ from agent_consensus.errors import PermitPendingError
 from replication._util.files import write_private
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
-from replication.consensus.rules import commit_quorum, max_byzantine_faults
+from replication.consensus.rules import max_byzantine_faults, verdict_quorum
 
 pytestmark = pytest.mark.cluster
 
@@ -135,7 +135,7 @@ class Team:
         proposal = self.cluster.join("node", f"node-{number}")["proposal_id"]
         if starts:
             self.cluster.start_node(f"node-{number}")
-        self.cluster.approve(proposal, *(f"node-{voter + 1}" for voter in range(commit_quorum(number - 1))))
+        self.cluster.approve(proposal, *(f"node-{voter + 1}" for voter in range(verdict_quorum(number - 1))))
 
     def add_voter(self, number: int) -> None:
         self.approve_voter(number, starts=True)
