@@ -92,6 +92,21 @@ def test_removal_and_new_version_that_stall_only_together_are_not_both_approved(
     assert world.happens(lambda: len(world.checkers.chain) > height)
 
 
+@pytest.mark.parametrize("voters", [1, 2, 4])
+def test_new_voter_to_which_nobody_can_connect_does_not_join(voters):
+    world = GrowthWorld(voters, 1)
+    joiner = world.host(voters)
+    joiner.receive = lambda *_: None
+    assert not world.add(voters)
+    assert f"to connect to its address, 10.0.0.{voters + 1}:7001" in joiner.core.catch_up.join_obstacle
+    del joiner.receive
+    assert world.happens(lambda: world.size > voters)
+
+
+def test_new_voter_joins_while_one_of_four_is_dead():
+    assert with_dead(4, 3, spares=1).add(4)
+
+
 def test_reloaded_policy_decides_anew_about_an_approval_that_was_held_back():
     world = with_dead(4, 3)
     assert not world.change("remove", 1)
