@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19replication/v1/peer.proto\x12\x0ereplication.v1\"\x1c\n\x08\x45nvelope\x12\x10\n\x08messages\x18\x01 \x03(\x0c\"\x12\n\x10\x45xchangeResponse\"Y\n\x12\x46\x65tchBlocksRequest\x12\x13\n\x0b\x66rom_height\x18\x01 \x01(\x04\x12\x1b\n\x0estate_position\x18\x02 \x01(\x04H\x00\x88\x01\x01\x42\x11\n\x0f_state_position\"\x86\x01\n\tBlockPage\x12.\n\x06\x62locks\x18\x01 \x03(\x0b\x32\x1e.replication.v1.CommittedBlock\x12\x0e\n\x06height\x18\x02 \x01(\x04\x12\x12\n\ncheckpoint\x18\x03 \x01(\x04\x12\r\n\x05state\x18\x04 \x03(\x0c\x12\x16\n\x0estate_position\x18\x05 \x01(\x04\"4\n\x0e\x43ommittedBlock\x12\r\n\x05\x62lock\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x32\xa5\x01\n\x0bPeerService\x12H\n\x08\x45xchange\x12\x18.replication.v1.Envelope\x1a .replication.v1.ExchangeResponse(\x01\x12L\n\x0b\x46\x65tchBlocks\x12\".replication.v1.FetchBlocksRequest\x1a\x19.replication.v1.BlockPageb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19replication/v1/peer.proto\x12\x0ereplication.v1\"\x1c\n\x08\x45nvelope\x12\x10\n\x08messages\x18\x01 \x03(\x0c\"\x12\n\x10\x45xchangeResponse\"\x9c\x01\n\x12\x46\x65tchBlocksRequest\x12\x13\n\x0b\x66rom_height\x18\x01 \x01(\x04\x12\x1b\n\x0estate_position\x18\x02 \x01(\x04H\x00\x88\x01\x01\x12\x19\n\x11wants_revocations\x18\x03 \x01(\x08\x12\x17\n\nfrom_epoch\x18\x04 \x01(\x04H\x01\x88\x01\x01\x42\x11\n\x0f_state_positionB\r\n\x0b_from_epoch\"\xc6\x01\n\tBlockPage\x12.\n\x06\x62locks\x18\x01 \x03(\x0b\x32\x1e.replication.v1.CommittedBlock\x12\x0e\n\x06height\x18\x02 \x01(\x04\x12\x12\n\ncheckpoint\x18\x03 \x01(\x04\x12\r\n\x05state\x18\x04 \x03(\x0c\x12\x16\n\x0estate_position\x18\x05 \x01(\x04\x12\x18\n\x0brevocations\x18\x06 \x01(\tH\x00\x88\x01\x01\x12\x14\n\x0c\x65poch_proofs\x18\x07 \x03(\x0c\x42\x0e\n\x0c_revocations\"4\n\x0e\x43ommittedBlock\x12\r\n\x05\x62lock\x18\x01 \x01(\x0c\x12\x13\n\x0b\x63\x65rtificate\x18\x02 \x01(\x0c\x32\xa5\x01\n\x0bPeerService\x12H\n\x08\x45xchange\x12\x18.replication.v1.Envelope\x1a .replication.v1.ExchangeResponse(\x01\x12L\n\x0b\x46\x65tchBlocks\x12\".replication.v1.FetchBlocksRequest\x1a\x19.replication.v1.BlockPageb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,12 +35,12 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_ENVELOPE']._serialized_end=73
   _globals['_EXCHANGERESPONSE']._serialized_start=75
   _globals['_EXCHANGERESPONSE']._serialized_end=93
-  _globals['_FETCHBLOCKSREQUEST']._serialized_start=95
-  _globals['_FETCHBLOCKSREQUEST']._serialized_end=184
-  _globals['_BLOCKPAGE']._serialized_start=187
-  _globals['_BLOCKPAGE']._serialized_end=321
-  _globals['_COMMITTEDBLOCK']._serialized_start=323
-  _globals['_COMMITTEDBLOCK']._serialized_end=375
-  _globals['_PEERSERVICE']._serialized_start=378
-  _globals['_PEERSERVICE']._serialized_end=543
+  _globals['_FETCHBLOCKSREQUEST']._serialized_start=96
+  _globals['_FETCHBLOCKSREQUEST']._serialized_end=252
+  _globals['_BLOCKPAGE']._serialized_start=255
+  _globals['_BLOCKPAGE']._serialized_end=453
+  _globals['_COMMITTEDBLOCK']._serialized_start=455
+  _globals['_COMMITTEDBLOCK']._serialized_end=507
+  _globals['_PEERSERVICE']._serialized_start=510
+  _globals['_PEERSERVICE']._serialized_end=675
 # @@protoc_insertion_point(module_scope)

@@ -93,22 +93,35 @@ class FetchBlocksRequest(_message.Message):
 
     FROM_HEIGHT_FIELD_NUMBER: _builtins.int
     STATE_POSITION_FIELD_NUMBER: _builtins.int
+    WANTS_REVOCATIONS_FIELD_NUMBER: _builtins.int
+    FROM_EPOCH_FIELD_NUMBER: _builtins.int
     from_height: _builtins.int
     """The height of the first block to return."""
     state_position: _builtins.int
     """If set, the request is for the state of the checkpoint at from_height, from this position on. The first is 0."""
+    wants_revocations: _builtins.bool
+    """Whether the request is for the node's list of revoked TLS certificates."""
+    from_epoch: _builtins.int
+    """If set, the request is for the proofs that ended this epoch and the later ones."""
     def __init__(
         self,
         *,
         from_height: _builtins.int = ...,
         state_position: _builtins.int | None = ...,
+        wants_revocations: _builtins.bool = ...,
+        from_epoch: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_state_position", b"_state_position", "state_position", b"state_position"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_epoch", b"_from_epoch", "_state_position", b"_state_position", "from_epoch", b"from_epoch", "state_position", b"state_position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_position", b"_state_position", "from_height", b"from_height", "state_position", b"state_position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_epoch", b"_from_epoch", "_state_position", b"_state_position", "from_epoch", b"from_epoch", "from_height", b"from_height", "state_position", b"state_position", "wants_revocations", b"wants_revocations"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__from_epoch: _TypeAlias = _typing.Literal["from_epoch"]  # noqa: Y015
+    _WhichOneofArgType__from_epoch: _TypeAlias = _typing.Literal["_from_epoch", b"_from_epoch"]  # noqa: Y015
     _WhichOneofReturnType__state_position: _TypeAlias = _typing.Literal["state_position"]  # noqa: Y015
     _WhichOneofArgType__state_position: _TypeAlias = _typing.Literal["_state_position", b"_state_position"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__from_epoch) -> _WhichOneofReturnType__from_epoch | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__state_position) -> _WhichOneofReturnType__state_position | None: ...
 
 Global___FetchBlocksRequest: _TypeAlias = FetchBlocksRequest  # noqa: Y015
@@ -124,12 +137,16 @@ class BlockPage(_message.Message):
     CHECKPOINT_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     STATE_POSITION_FIELD_NUMBER: _builtins.int
+    REVOCATIONS_FIELD_NUMBER: _builtins.int
+    EPOCH_PROOFS_FIELD_NUMBER: _builtins.int
     height: _builtins.int
     """The height of the responding node's latest committed block."""
     checkpoint: _builtins.int
     """The height of the node's checkpoint, or 0. Up to that height, a page has at most a header and evidence."""
     state_position: _builtins.int
     """The position of the next page of the state."""
+    revocations: _builtins.str
+    """The requested revocation list, with one entry per line. It is unset if the node's release does not report it."""
     @_builtins.property
     def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommittedBlock]:
         """The blocks, in order of height."""
@@ -137,6 +154,10 @@ class BlockPage(_message.Message):
     @_builtins.property
     def state(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The requested lines of the checkpoint's state, each in canonical JSON."""
+
+    @_builtins.property
+    def epoch_proofs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The first of the requested epoch proofs, each in canonical JSON."""
 
     def __init__(
         self,
@@ -146,12 +167,16 @@ class BlockPage(_message.Message):
         checkpoint: _builtins.int = ...,
         state: _abc.Iterable[_builtins.bytes] | None = ...,
         state_position: _builtins.int = ...,
+        revocations: _builtins.str | None = ...,
+        epoch_proofs: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_revocations", b"_revocations", "revocations", b"revocations"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checkpoint", b"checkpoint", "height", b"height", "state", b"state", "state_position", b"state_position"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_revocations", b"_revocations", "blocks", b"blocks", "checkpoint", b"checkpoint", "epoch_proofs", b"epoch_proofs", "height", b"height", "revocations", b"revocations", "state", b"state", "state_position", b"state_position"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__revocations: _TypeAlias = _typing.Literal["revocations"]  # noqa: Y015
+    _WhichOneofArgType__revocations: _TypeAlias = _typing.Literal["_revocations", b"_revocations"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__revocations) -> _WhichOneofReturnType__revocations | None: ...
 
 Global___BlockPage: _TypeAlias = BlockPage  # noqa: Y015
 

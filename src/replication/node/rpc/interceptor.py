@@ -9,7 +9,8 @@ Before it reads a request, `AuthInterceptor` checks the following, in order:
 2. The TLS certificate is valid. This is checked for every call, because a connection can outlive expiry or revocation.
 3. The caller's role may call the method.
 4. If the method controls the voter's vote, the caller's key is one that the node's operator has listed (*pinned*).
-5. A unary call has a deadline.
+5. The other voters have not revoked the TLS certificate, if the node is still asking them after its start.
+6. A unary call has a deadline.
 
 Another node gets the separate quotas for voters only if its call proves that it has the voter's signing key, and
 otherwise counts as a client. In the other direction, a caller can send a challenge, and this node then proves its own
@@ -185,6 +186,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         callers: The latest caller on each connection, by gRPC peer address. `ConnectionEvictor` prunes this mapping.
         consumed_bytes: The size of the requests of each connection that no longer wait in a buffer or a call.
         to_evict: The peer addresses of the connections that `ConnectionEvictor` must close.
+        screen: A further check of a client's revocation entries, or None. See `runtime.revocations`.
     """
 
     def __init__(
@@ -199,6 +201,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         self.consumed_bytes = Counter[str]()
         self.to_evict: set[str] = set()
         self.eviction_requested = asyncio.Event()
+        self.screen: Callable[[frozenset[str]], Awaitable[None]] | None = None
         self._overdue: dict[str, tuple[float, Caller]] = {}
         """The monotonic time and the caller of each client's latest call, if its TLS certificate was overdue."""
         self._voter_keys = voter_keys
@@ -304,6 +307,9 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         with self._metrics.counted(method, context, account, is_stream=stream) if is_counted else nullcontext():
             try:
                 caller = self._enter(method, context, stream=stream)
+                # A stream of an unknown peer only tells this node of newer blocks, which it needs to catch up.
+                if self.screen is not None and not (caller.is_local or caller.voter_key or method == EXCHANGE_PATH):
+                    await self.screen(_verify_chain(caller.certificate, self._trusted().authorities)[1])
                 try:
                     yield caller
                 finally:  # Also after an error, because a removed voter's rejection must lead to the new voters.

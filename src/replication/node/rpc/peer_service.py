@@ -17,7 +17,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -71,6 +71,8 @@ PAGES_PER_SECOND: Final = 20
 PAGE_BURST: Final = 40
 MAX_PAGE_DELAY_SECONDS: Final = 2.0
 
+PROOFS_PER_PAGE: Final = 64
+
 _log = logging.getLogger(__name__)
 
 
@@ -91,7 +93,8 @@ class PeerService:
     awaits `stop` at shutdown.
     """
 
-    def __init__(self, keys: VoterKeys, driver: Driver) -> None:
+    def __init__(self, keys: VoterKeys, driver: Driver, revoked: Callable[[], frozenset[str]] = frozenset) -> None:
+        self._revoked = revoked
         self._keys = keys
         self._driver = driver
         self._streams: dict[str, _IncomingStream] = {}
@@ -158,10 +161,15 @@ class PeerService:
         return peer_pb2.ExchangeResponse()
 
     async def fetch_blocks(self, request: peer_pb2.FetchBlocksRequest, context: Context) -> peer_pb2.BlockPage:
-        """Return a page of committed blocks, or of a checkpoint's state. Any node of the cluster may call this."""
+        """Return a page of blocks, of a checkpoint's state or of epoch proofs, or the revocation list, to any node."""
         first = min(request.from_height, MAX_INTEGER)  # Above any real height, and within SQLite's integer range.
 
         def page(store: Store) -> peer_pb2.BlockPage:
+            if request.wants_revocations:
+                return peer_pb2.BlockPage(revocations="\n".join(self._revoked()), height=store.state.height)
+            if request.HasField("from_epoch"):
+                proofs = store.chain.epoch_proofs(min(request.from_epoch, MAX_INTEGER), store.state.epoch.number)
+                return peer_pb2.BlockPage(epoch_proofs=proofs[:PROOFS_PER_PAGE])
             if request.HasField("state_position"):
                 lines, position = state_page(store, first, min(request.state_position, MAX_INTEGER))
                 return peer_pb2.BlockPage(state=lines, state_position=position)

@@ -2,6 +2,7 @@
 
 * `driver`: the loop that feeds the core, writes its output to disk, and then sends its messages.
 * `peers`: the outgoing connections to the other nodes.
+* `later_epochs`, `revocations`: what a node with an old directory learns from the other voters after its start.
 * `policy_queue`, `policy_budget`: the fair order of policy evaluations, and the bound on their CPU time.
 * `caller`, `quotas`: the identity of a gRPC caller, and its share of the node's resources.
 * `status`: error codes, and the conversion of exceptions to gRPC statuses.

@@ -19,11 +19,12 @@ import time
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 from google.protobuf.message import DecodeError
 
+from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import TaggedStruct, decode, encode
 from replication._util.limits import MAX_MESSAGE_BYTES
 from replication._util.ratelimit import RateLimiter
@@ -41,10 +42,12 @@ from replication.errors import PeerError
 from replication.node.errors import PeerUnreachableError
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import verify
+from replication.protocol.crypto.revocation import parse_entry
 from replication.protocol.ordering.block_sync import UNVERIFIED
 from replication.protocol.ordering.limits import PEER_WRITE_BYTES, PROOF_BYTES
 from replication.protocol.ordering.messages import MESSAGES, Message
 from replication.protocol.schema.blocks import Block, Commit
+from replication.protocol.schema.epochs import Voter
 from replication.protocol.schema.signatures import QuorumCertificate
 from replication.v1 import peer_pb2
 
@@ -204,6 +207,13 @@ class PeerCredentials:
     certificate: bytes
 
 
+class RevocationReport(NamedTuple):
+    """A voter's height and revocation list. `entries` is None if its release does not report the list."""
+
+    height: int
+    entries: frozenset[str] | None
+
+
 class PeerConnections:
     """A node's outgoing connections to all of its peers.
 
@@ -219,6 +229,8 @@ class PeerConnections:
     def __init__(self, keys: VoterKeys, credentials: PeerCredentials) -> None:
         self.keys = keys
         self.credentials = credentials
+        self.may_fetch_blocks = True
+        """False while the node must not trust one voter's blocks. See `later_epochs`."""
         self._streams: dict[str, _PeerStream] = {}
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -266,6 +278,8 @@ class PeerConnections:
             PeerUnreachableError: The peer did not respond in time.
             PeerError: The response cannot be decoded, or lacks the voter's signature.
         """
+        if not self.may_fetch_blocks:
+            raise PeerUnreachableError("The node fetches no blocks until the voters have reported the newest epoch")
         page = await self._fetch(peer, peer_pb2.FetchBlocksRequest(from_height=from_height))
         return read_page(page, from_height), page.height, page.checkpoint
 
@@ -273,6 +287,20 @@ class PeerConnections:
         """Fetch unverified lines of the state at `height`, and the next position. Errors are as in `fetch_blocks`."""
         page = await self._fetch(peer, peer_pb2.FetchBlocksRequest(from_height=height, state_position=position))
         return list(page.state), page.state_position
+
+    async def fetch_epoch_proofs(self, peer: str, from_epoch: int) -> list[bytes]:
+        """Fetch unverified proofs of the ends of epochs, from `from_epoch` on. Errors are as in `fetch_blocks`."""
+        query = peer_pb2.FetchBlocksRequest(from_height=MAX_INTEGER, from_epoch=from_epoch)
+        return list((await self._fetch(peer + UNVERIFIED, query)).epoch_proofs)
+
+    async def fetch_revocations(self, voter: Voter) -> RevocationReport:
+        """Fetch a voter's revocation list, signed with its key. Errors are as in `fetch_blocks`."""
+        if voter.id in self._streams and self._streams[voter.id].key != voter.public_key:
+            raise PeerUnreachableError(f"The connection to {voter.id} is for another key")
+        # No block is that high, so a release that ignores the request for the list sends only its height.
+        page = await self._fetch(voter.id, peer_pb2.FetchBlocksRequest(from_height=MAX_INTEGER, wants_revocations=True))
+        entries = await asyncio.to_thread(frozenset, filter(None, map(parse_entry, page.revocations.split())))
+        return RevocationReport(page.height, entries if page.HasField("revocations") else None)
 
     async def _fetch(self, peer: str, query: peer_pb2.FetchBlocksRequest) -> peer_pb2.BlockPage:
         stream = self._streams.get(peer.removesuffix(UNVERIFIED))

@@ -11,6 +11,7 @@
 | issuer.json | The address of the issuer that renews the TLS certificate, if the node joined through one |
 | data/ | The lock file, and ledger.db with everything that the voter has signed (mode 0700) |
 | data/archives.txt | The names of all archives that the node has had, also of those that were moved away |
+| data/revocations.pending | Exists until a node with a new database has adopted the other voters' revocations |
 | data/node.sock | The local socket of the running node, on which its operator votes (mode 0600) |
 | archives/ | The archives of old blocks, unless config.toml names another path (mode 0700) |
 | node.pid, node.log | The process ID and the log of the running node, whose older lines are in node.log.1 |
@@ -33,14 +34,21 @@ import contextlib
 import datetime as dt
 import fcntl
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.codec import normalize_text_file
-from replication._util.files import MAX_PEM_BYTES, read_file, require_protected, require_safe_parents, write_file
+from replication._util.files import (
+    MAX_PEM_BYTES,
+    locked_directory,
+    read_file,
+    require_protected,
+    require_safe_parents,
+    write_file,
+)
 from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.api.renewal import is_joined
@@ -77,6 +85,7 @@ class NodeDirectory:
         self.lock = path / "data" / "lock"
         self.archive_history = path / "data" / "archives.txt"
         self.last_backup = path / "data" / "backup.txt"
+        self.revocations_pending = path / "data" / "revocations.pending"
         self.socket = path / SOCKET_PATH
         self.recordings = path / "recordings"
         self.pid = path / "node.pid"
@@ -335,13 +344,20 @@ def add_revoked(node_dir: NodeDirectory, reference: str, *, intermediate: bool =
     entry = _parse_entry(words[0], repr(reference))
     _require_revocable(node_dir, entry, reference)
     line = " ".join((entry, *words[1:]))
-    file = node_dir.revoked
-    known = read_revoked(file)
-    if entry not in known:
-        # A manually edited file may lack the final newline.
-        before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
-        write_file(file, before + f"{line}\n".encode())
+    append_revoked(node_dir.revoked, {entry: line})
     return line
+
+
+def append_revoked(file: Path, lines: Mapping[str, str]) -> None:
+    """Add the lines, by entry, that a revocation list lacks. The node and its operator can do so at the same time."""
+    with locked_directory(file.parent):
+        known = read_revoked(file)
+        if added := "".join(f"{line}\n" for entry, line in lines.items() if entry not in known):
+            # A manually edited file may lack the final newline.
+            before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
+            if len(content := before + added.encode()) > MAX_REVOCATION_LIST_BYTES:
+                raise OperatorError(f"{file} would exceed {MAX_REVOCATION_LIST_BYTES} bytes. Remove expired entries.")
+            write_file(file, content)
 
 
 def _entry_for_file(file: Path, *, intermediate: bool) -> list[str]:
