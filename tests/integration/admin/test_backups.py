@@ -319,7 +319,6 @@ def test_restore_pins_no_key_and_prints_how_to_pin_it(
         assert main(["node", "restore", *map(str, arguments), *["--yes"] * ("--node-dir" in arguments)]) == ExitCode.OK
         assert not any(STOLEN.encode() in content for content in files(target).values())
         output = "".join(capsys.readouterr())
-        assert "tls/revoked" in output
         [command] = [line.split() for line in output.splitlines() if "acp node pin" in line]
 
     assert main(command[1:]) == ExitCode.OK

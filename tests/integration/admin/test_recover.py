@@ -29,7 +29,7 @@ from replication.node.storage.scrubber import scrub
 from replication.node.storage.store import Store
 from replication.protocol.crypto.pki import create_ca
 from replication.protocol.errors import GenesisError
-from replication.protocol.schema.epochs import UpdateRules, Voter, prove_possession
+from replication.protocol.schema.epochs import Replace, UpdateRules, Voter, prove_possession
 from replication.protocol.schema.genesis import Genesis, GenesisDocument, build_genesis, parse_genesis
 from replication.protocol.schema.recovery import CarriedHold, number_holds
 from replication.protocol.schema.status_list import StatusList
@@ -274,9 +274,9 @@ def test_recover_refuses_a_log_that_the_first_key_signed_alone(witness: str) -> 
     grow(genuine)
     fork.decide("terminate", "payroll")
     Path("genesis.json").write_bytes(genuine.genesis.raw)
-    assert recover(backup(fork), output="unsuspecting") == ExitCode.OK
-    if witness != "status list":
-        Path("epochs.json").write_bytes(known_epochs(genuine).text)
+    assert recover(backup(fork)) == ExitCode.OPERATOR
+    assert recover(backup(fork), "--epoch", latest_pin(fork), output="confirmed") == ExitCode.OK
+    Path("epochs.json").write_bytes(known_epochs(fork if witness == "status list" else genuine).text)
     sources = [status_list(genuine)] if witness == "status list" else []
     assert recover(backup(fork), *sources) == ExitCode.OPERATOR
     assert recover(backup(fork), backup(genuine, "genuine"), *sources) == ExitCode.OK
@@ -285,3 +285,28 @@ def test_recover_refuses_a_log_that_the_first_key_signed_alone(witness: str) -> 
 def test_recover_accepts_a_backup_from_before_the_epochs_beside_the_genesis_file() -> None:
     Path("epochs.json").write_bytes(known_epochs(changed()).text)
     assert recover(backup(ledger("a"))) == ExitCode.OK
+
+
+def test_recover_with_a_cluster_id_trusts_no_epochs_file_of_a_source() -> None:
+    document = genesis_with().document
+    fork = ledger(voters=document.voters[:1])
+    fork.decide("terminate", "payroll")
+    source = with_epochs_of(fork, status_list(fork))
+    Path(source, "genesis.json").write_bytes(fork.genesis.raw)
+    command = ["admin", "recover", source, "--cluster-id", fork.genesis.cluster, "--output-dir", "out"]
+    assert main(command) == ExitCode.OPERATOR
+    assert main([*command, "--epoch", latest_pin(fork)]) == ExitCode.OK
+
+
+@pytest.mark.parametrize("replaced", [1, 2])
+def test_recover_refuses_a_source_that_retired_keys_and_one_faulty_voter_could_have_signed(replaced: int) -> None:
+    genuine, fork = ledger("a", "b"), ledger("c")
+    for name in genuine.epoch.ids[:replaced]:
+        old_key, genuine.keys[name] = genuine.keys[name], real_key(f"new {name}")
+        voter, genuine.keys[name] = genuine.voter(name), old_key
+        genuine.change(Replace(name, voter))
+        genuine.keys[name] = real_key(f"new {name}")
+    Path("epochs.json").write_bytes(known_epochs(genuine).text)
+    assert recover(backup(fork)) == (ExitCode.OK if replaced == 1 else ExitCode.OPERATOR)
+    assert recover(backup(fork), "--epoch", latest_pin(fork), output="confirmed") == ExitCode.OK
+    assert recover(backup(genuine), output="newer") == ExitCode.OK

@@ -86,6 +86,7 @@ class AskingNode:
     async def served(self) -> set[str]:
         """Return the clients that the node serves, once it has used the current answers."""
         await run_tasks()
+        assert not (self.task.done() and self.task.exception())
         served = {THIEF, HONEST} - self.files.revoked
         for entry in () if self.task.done() else served.copy():
             try:

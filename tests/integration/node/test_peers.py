@@ -142,6 +142,7 @@ class Peer:
         self.epoch = epoch_of(net.keys)
         self.height = 0
         self.commit: Any = None
+        self.core = SimpleNamespace(greeted=lambda _peer, _version: None)
         self.unverified: dict[str, int] = {}
         self.keys = VoterKeys(CLUSTER, name, key or SigningKey.generate(), lambda: self.epoch)
         self.service = PeerService(self.keys, cast("Driver", self))

@@ -42,7 +42,7 @@ from replication.protocol.schema.status_list import Approver, Hold, Item, Split,
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import require
-from replication.protocol.verify.genesis_file import load_epochs, load_genesis
+from replication.protocol.verify.genesis_file import EPOCHS_FILE, has_stored_epochs, load_epochs, load_genesis
 from replication.protocol.verify.status_list import (
     HEAD_FILE,
     file_name,
@@ -127,7 +127,8 @@ def prepare_recovery(
         known: The genesis file of the old cluster, with the epochs that are already known.
         output: The directory to create. It may exist if it is empty or has the same recovery file.
         rules: The voting rules that replace those of the old cluster, or None.
-        pin: An epoch as NUMBER:DIGEST that the sources must prove, or an empty string.
+        pin: An epoch as NUMBER:DIGEST that the sources must prove. Without it, sources that retired keys could have
+            forged are refused.
 
     Raises:
         OperatorError: A source is unusable or forged, two sources conflict, or the output cannot be written.
@@ -172,6 +173,11 @@ def _prepare(
         known.learn(epochs)
     for last in log, sources[0].header:
         require_proven(last, known, "Omit that source, or add a newer one.")
+        if not pin and (doubt := _doubt(last, known)):
+            raise RecoveryError(
+                f"{doubt} Nothing was changed. The sources lead to epoch {epochs.latest.number}, with the voters "
+                f"{', '.join(epochs.latest.ids)}. If you trust them all the same, add: --epoch {epochs.pins[-1]}"
+            )
     recovery = Recovery(_predecessor(sources[0], log), rules or epochs.latest.rules)
     text = encode_pretty(recovery)
     if len(text) > MAX_RECOVERY_BYTES:
@@ -290,6 +296,23 @@ def require_proven(last: Header, known: EpochChain, advice: str) -> None:
             f"A source ends with block {last.height} of epoch {last.epoch}, but the cluster has reached epoch "
             f"{known.latest.number}, and {error}. Nothing was changed. {advice}"
         ) from error
+
+
+def _doubt(last: Header, known: EpochChain) -> str:
+    """Return how retired keys could have forged a source that ends with `last`, and the remedy, or an empty string."""
+    if known.genesis.epoch.n == 1 and not has_stored_epochs(known.genesis):
+        return (
+            "The cluster was founded with one voter, whose key alone could have forged the sources. Put a trusted "
+            f"host's {EPOCHS_FILE} beside the file that you pass as --genesis."
+        )
+    signers = known.at(last.epoch)
+    retired = sum(known.latest.key(voter.id) != voter.public_key for voter in signers.voters)
+    if last.height and last not in known.ends and retired + known.latest.max_faulty >= signers.quorum:
+        return (
+            f"A source ends in epoch {last.epoch}, whose keys have since been retired and could have forged it. Omit "
+            "that source, or add a newer one."
+        )
+    return ""
 
 
 def _check_sources(sources: Sequence[RecoverySource], epochs: EpochChain) -> None:

@@ -297,8 +297,6 @@ def restore(
     name = restored.voter_id
     age_warnings = (
         f"The settings, the policy and tls/ date from {restored.created:%Y-%m-%d %H:%M} UTC. Before starting the node:",
-        f"  - If another voter has revoked certificates (tls/revoked), copy them to {NodeDirectory(node_dir).revoked}. "
-        "Otherwise this node accepts the TLS certificates that were revoked since then.",
         "  - If the CA has been rotated since then, run 'acp admin certs trust' and 'acp admin certs renew'. Otherwise "
         "this node trusts the old CA.",
         "  - Repeat any later change to the policy and its approvers. Otherwise this node allows what it allowed then.",
@@ -380,7 +378,6 @@ def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None)
                 "Review the policy, its approvers and the addresses, which date from the backup. Then pass this "
                 f"option to acp join: --settings {shell_quote(settings_file)}"
             ),
-            "If another voter has revoked certificates (tls/revoked), copy them to the new node directory.",
             *_pin_commands(unpinned, "DIR"),
         ),
     )

@@ -149,5 +149,5 @@ class PeerRevocations:
         lines = {entry: f"{entry} reported by the other voters" for entry in entries}
         try:
             await asyncio.to_thread(append_revoked, self._node_dir.revoked, lines)
-        except OperatorError as error:  # `screen` keeps refusing these clients.
+        except (OperatorError, OSError) as error:  # `screen` keeps refusing these clients.
             self._warnings.warning("failed to store the revocations that the other voters report: %s", error)
