@@ -229,10 +229,12 @@ def test_restore_of_the_only_voter_keeps_the_cluster_the_phone_and_a_later_hold(
 
 
 def test_successor_from_the_backups_keeps_the_phone(team: Team, image: str) -> None:
+    cluster_id = json.loads(compose(team.first, "exec -T node acp status --json"))["cluster_id"]
+    options = f"--genesis /offline/genesis.json --epoch 0:{cluster_id}"
     compose(team.first, "down --volumes")
     team.first.run(f"""
         docker run --rm --user 0 -v /var/backups/acp:/backups:ro -v /media/offline:/offline {image} \\
-            sh -c 'acp admin recover /backups/*.backup --genesis /offline/genesis.json --output-dir /offline/recovery'
+            sh -c 'acp admin recover /backups/*.backup {options} --output-dir /offline/recovery'
         install -m 644 /media/offline/recovery/recovery.json {DIRECTORY}/config/
         mv /var/backups/acp /var/backups/old
     """)

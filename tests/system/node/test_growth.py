@@ -207,11 +207,11 @@ def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(tea
 def test_successor_from_the_only_voters_backup_keeps_the_phone_and_resets_limits(team: Team, tmp_path: Path) -> None:
     lost = team.cluster
     backup = tmp_path / "node-1.backup"
-    cluster_id = lost.json("admin", "issuer", "list")["cluster_id"]
+    trusted = "--genesis", lost.root / "node-1/genesis.json"
     lost.run("node", "backup", backup, "--data-only", "--node-dir", lost.root / "node-1")
     lost.close()
     with closing(IssuedCluster(tmp_path / "second")) as cluster:
-        cluster.run("admin", "recover", backup, "--cluster-id", cluster_id, "--output-dir", tmp_path / "recovery")
+        cluster.run("admin", "recover", backup, *trusted, "--output-dir", tmp_path / "recovery")
         team.found(cluster, "--recovery", tmp_path / "recovery/recovery.json")
         assert team.used("node-1") == 0
         team.order_with_review()
