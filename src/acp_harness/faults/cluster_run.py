@@ -108,7 +108,7 @@ class ClusterRun:
         is_settled = self._converged_ms is not None and await self._converge()
         exits = [(process.voter, ended) for process in cluster.processes for ended in process.exits]
         return RunData(
-            genesis=cluster.genesis,
+            genesis=replace(cluster.genesis, homes=()),  # A restore can end the stored epochs before this history.
             operations=self.workload.operations,
             expect=self.expect,
             healed_ms=self._healed_ms,

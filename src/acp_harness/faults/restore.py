@@ -121,16 +121,19 @@ class _Restore:
         return lost_statements
 
     async def _run_from_snapshot(self, lost_height: int, calls: Sequence[ToolCall]) -> None:
-        """Run the node without a repair. The gate must close, and neither more blocks nor a restart may open it."""
+        """Run the node without a repair. The gate must close in spite of more blocks, and no restart may open it."""
         cluster, kind = self._cluster, self._log.fault.kind
+        await cluster.sidecar.keep_down(kind, signal.SIGTERM)  # It would keep the node from signing the new history.
         self._node.release(kind)
-        async with self._step("the sidecar did not report the rollback"):
-            await self._add_block()
-            await self._wait_for_rollback()
-        record_effect(self._run, self._log, "the sidecar reported the rollback")
-        while (height := (await cluster.current_state()).height) <= lost_height + 1:
+        height = 0
+        while height <= lost_height + 1:
             async with self._step("the node that runs from the snapshot did not commit a block"):
                 await self._add_block()
+            height = (await cluster.current_state()).height
+        cluster.sidecar.release(kind)
+        async with self._step("the sidecar did not report the rollback"):
+            await self._wait_for_rollback()
+        record_effect(self._run, self._log, "the sidecar reported the rollback")
         await self._check_closed(calls, f"after the new history had reached height {height}")
         await cluster.sidecar.keep_down(kind, signal.SIGTERM)
         # On a shared disk, the snapshot also makes the sidecar forget which approvals it has used.

@@ -107,7 +107,7 @@ class StoreError(StorageError):
 
 
 class StoreDamagedError(StorageError, reason="DATABASE_CORRUPT"):
-    """The node's database is corrupt.
+    """The node's database is corrupt, or lacks a change of the cluster that its voter has signed alone.
 
     Restore it with `acp node restore`, one node at a time, and keep the damaged files. The node signs again only after
     a commit quorum of the other voters has readmitted it.

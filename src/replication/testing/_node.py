@@ -26,6 +26,7 @@ from replication.errors import CallerError
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
+from replication.node.runtime.fork_guard import ForkGuard
 from replication.node.runtime.peers import PeerConnections
 from replication.node.server import client_services, create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
@@ -91,11 +92,12 @@ class InProcessNode:
         self._permits.pipeline.log = _NoVerdictLog(checked, self._driver, self._permits.pipeline.problems, _no_host)
         cleanup.push_async_callback(self._permits.stop)
         pins = PinnedKeys(VOTER, checked.node_dir)
+        guard = ForkGuard(self._driver, self._store, checked.node_dir, founding.voter_key.public_key)
         self._services = (
             PermitDiagnostics(self._permits, self._driver, lambda: None),
             self._permits.pipeline.log,
             ApprovalService(self._driver),
-            *client_services(self.genesis, self._driver, pins, _no_host),
+            *client_services(self.genesis, self._driver, pins, _no_host, guard),
         )
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import shutil
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.protocol.approvers import Phone
 from tests.support.protocol.checkpoints import archive_all, transfer_state
 from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs, real_key
 from tests.support.protocol.status_lists import build_status_list_files, write_status_list
@@ -26,12 +28,18 @@ from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.enforcer.gate.gate import Gate
+from replication.enforcer.gate.sources import StatusListSource
+from replication.enforcer.gate.sync import Progress, StatusListSync
+from replication.errors import VerificationError
 from replication.node.setup.directory import NodeDirectory, open_node_dir
 from replication.node.storage.state_transfer import state_lines
 from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, UpdateRules
+from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import Hold
 from replication.protocol.verify.genesis_file import EPOCHS_FILE
 from replication.verify import EpochChain, load_genesis, verify_export
@@ -198,6 +206,116 @@ def test_restore_of_a_hold_that_needs_approvers_keeps_the_voting_rules(site: Sit
         assert ledger.epoch.rules == rules
 
 
+def test_release_of_the_review_keeps_an_operators_own_review_of_every_call(site: Site) -> None:
+    with site.running() as ledger:
+        ledger.decide("restrict", "*", by=VOTER, restriction=Restriction(review=("*",)))
+    for output in "first.backup", "second.backup":
+        code, result = site.restore("--gate", site.gate, "--output", output)
+        assert (code, len(result["holds"])) == (ExitCode.OK, 1)
+    with site.running() as ledger:
+        ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert site.holds() == ["quarantine early", "restrict *"]
+
+
+@pytest.mark.parametrize(("number", "is_quarantined"), [(40, False), (120, True)])
+def test_restore_of_many_restrictions_on_one_agent_loosens_none(site: Site, number: int, is_quarantined: bool) -> None:
+    with site.running() as ledger:
+        for index in range(number):
+            client = {"requested_by": f"client-{index}", "reserve": index % 8 == 0}
+            ledger.decide("restrict", "busy", by=VOTER, restriction=Restriction(deny=(f"tool{index}",)), **client)
+        assert len(ledger.store.state.holds_on("busy")) == number
+    site.lose()
+    assert site.restore(site.backup, "--gate", site.gate)[0] == ExitCode.OK
+    holds = site.holds()
+    assert ("quarantine busy" in holds, holds.count("restrict busy") < number) == (is_quarantined, is_quarantined)
+
+
+def test_restore_removes_the_approvers_who_lost_a_device_in_the_lost_blocks(site: Site) -> None:
+    def enroll(ledger: LedgerBuilder, name: str, label: str = "phone") -> None:
+        ledger.decide("governance", name, by=VOTER, evidence=Phone(site.genesis.cluster, name, label=label).enrollment)
+
+    def restore(*words: object) -> set[str]:
+        assert site.restore(*words, "--gate", site.gate, "--gate", site.root / "early-gate")[0] == ExitCode.OK
+        with site.running(is_followed=False) as ledger:
+            return set(ledger.store.state.approvers)
+
+    with site.running():
+        pass
+    shutil.copytree(site.gate, site.root / "early-gate")
+    with site.running() as ledger:
+        for name in "anna", "bob", "carl":
+            enroll(ledger, name)
+    site.copy()
+    with site.running() as ledger:
+        ledger.decide("governance", "anna", by=VOTER, evidence=RemoveApprover("anna"))
+        enroll(ledger, "bob", "laptop")
+    site.lose()
+    assert restore(site.backup) == {"carl"}
+    with site.running(is_followed=False) as ledger:
+        enroll(ledger, "anna")
+    assert restore("--output", "second.backup") == {"anna", "carl"}
+
+
+class FixedSource(StatusListSource):
+    def __init__(self, files: dict[str, bytes]) -> None:
+        self.files = files
+
+    async def get(self, name: str) -> bytes:
+        return self.files[name]
+
+
+def follow(site: Site) -> str:
+    """Start a sidecar on the gate directory, let it fetch the voter's status list, and return its error, if any."""
+    with site.running(is_followed=False) as ledger:
+        mirror = FixedSource(build_status_list_files(ledger))
+        (home := site.root / "sidecar").mkdir(exist_ok=True)
+        (home / EPOCHS_FILE).write_bytes(known_epochs(ledger).text)  # Its client learns them too.
+    sync = StatusListSync(replace(site.genesis, homes=(str(home),)), site.gate)
+    asyncio.run(sync.restore())
+    try:
+        asyncio.run(sync.pull(Progress(mirror)))
+    except VerificationError as error:
+        return str(error)
+    return ""
+
+
+@pytest.mark.parametrize("remedy", ["restore", "propose"])
+def test_host_keeps_a_hold_that_a_restore_with_an_outdated_gate_has_lost(site: Site, remedy: str) -> None:
+    with site.running():
+        pass
+    shutil.copytree(site.gate, outdated := site.root / "outdated")
+    with site.running() as ledger:
+        ledger.decide("quarantine", "late", by=VOTER)
+    site.lose()
+    _, result = site.restore(site.backup, "--gate", outdated)
+    assert follow(site).endswith("quarantine 'late'")
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert follow(site).endswith("quarantine 'late'")
+    if remedy == "restore":
+        assert site.restore("--gate", site.gate)[0] == ExitCode.OK
+    else:
+        with site.running(is_followed=False) as ledger:
+            ledger.decide("quarantine", "late", by=VOTER)
+    assert follow(site) == ""
+    assert Gate(site.genesis, site.gate).check("late").status == "quarantined"
+
+
+@pytest.mark.parametrize("is_away_until_the_release", [False, True])
+def test_host_that_has_missed_a_release_follows_a_restore(site: Site, is_away_until_the_release: bool) -> None:
+    with site.running() as ledger:
+        if is_away_until_the_release:
+            ledger.decide("quarantine", "late", by=VOTER)
+    if is_away_until_the_release:
+        site.lose("snapshot")
+    _, result = site.restore("--gate", site.gate)
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "early", by=VOTER)
+        if is_away_until_the_release:
+            ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert follow(site) == ""
+
+
 def truncated(site: Site) -> list[object]:
     site.backup.write_bytes(site.backup.read_bytes()[:-20])
     return ["--gate", site.gate]
@@ -309,7 +427,11 @@ def test_restore_of_a_later_voter_that_knows_only_the_first_needs_the_later_epoc
         ledger.now_ms, ledger._requests = store.state.floor_ms, site.requests
         ledger.decide("governance", "", by=VOTER, evidence=Add(ledger.voter("x1")))
         ledger.block(ledger.rejoin("x1"))
-        (site.node_dir.path / EPOCHS_FILE).write_bytes(known_epochs(ledger).text)
+        epochs = known_epochs(ledger).text
+    # The first key alone can have written this log, with a second voter of its own.
+    back_up(site.root / "snapshot", grown := site.root / "grown.backup", None)
+    assert main(["node", "restore", str(grown), "--node-dir", str(site.node_dir.path)]) == ExitCode.OPERATOR
+    (site.node_dir.path / EPOCHS_FILE).write_bytes(epochs)
     assert main(command) == ExitCode.OK
 
 

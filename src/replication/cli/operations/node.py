@@ -37,7 +37,7 @@ from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.storage.archives import DEFAULT_DIRECTORY
-from replication.protocol.schema.status_list import Approver, PendingAction, key_of
+from replication.protocol.schema.status_list import PendingAction, key_of
 from replication.ui.text.recovery import release_command
 
 NodeDirOption = Annotated[
@@ -233,8 +233,9 @@ def restore(
     conflicting messages, the restored node runs as an observer until the other voters readmit it.
 
     The only voter readmits itself. The command continues the newer of the backup's audit log and the node's own,
-    commits the holds that only the --gate directories have, voids all approvals and grants, and sends every call to
-    review until you end that restriction. It then takes a new backup. An interrupted restore can be repeated.
+    commits the holds and removals of approvers that only the --gate directories have, voids all approvals and grants,
+    and sends every call to review until you end that restriction. It then takes a new backup. An interrupted restore
+    can be repeated.
 
     No pinned key is restored. The command prints how to pin the keys again.
 
@@ -290,7 +291,7 @@ def restore(
         repair_fields = {"backup": new_backup, "holds": repair.holds, "seen": repair.seen, "release_command": release}
         readmission = [
             *_describe_losses(voter, repair),
-            f"Saved a new backup to {new_backup}. From now on, restoring an earlier one would fork the cluster.",
+            f"Saved a new backup to {new_backup}. Keep it, because the cluster cannot continue from an earlier one.",
             f"Every call goes to review. When you have repeated the lost decisions, approve: {release}",
         ]
     cluster = restored.genesis.cluster
@@ -334,8 +335,8 @@ def restore(
 
 def _confirm_without_gate(voter: only_voter.OnlyVoter) -> None:
     risk = (
-        f"{voter.name} was the only voter at block {voter.log.header.height}. If voters have joined since then, this "
-        "restore forks the cluster. Without --gate, it also frees every agent that was stopped since then."
+        f"{voter.name} was the only voter at block {voter.log.header.height}. If voters have joined since then, the "
+        "node decides alone until another host reaches it. Without --gate, the restore also loses every newer hold."
     )
     if not is_interactive():
         raise CallerError(f"{risk} Specify an agent host's status list with --gate DIR, or confirm with --yes.")
@@ -347,22 +348,22 @@ def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> 
     log = voter.log
     origin = "the node's database" if log.path == voter.draft.node_dir.ledger else "the backup"
     yield (
-        f"Whatever the {log.header.height} blocks of {origin} lack is lost, including spending under limits, releases, "
-        "and removals of approvers and devices. All approvals, grants and open proposals have ended."
+        f"Whatever the {log.header.height} blocks of {origin} lack is lost, including spending under limits and "
+        "releases. All approvals, grants and open proposals have ended."
     )
     for source in voter.sources:
         if not source.has_log:
             yield f"Read the holds of {source.path}, from block {source.header.height} (age {source.age})."
     for hold in repair.holds:
         yield f"  Kept the hold {hold.proposal_id}: {hold.action} {hold.target}"
+    for name in repair.removed_approvers:
+        yield f"  Removed the approver {name}, as a lost block removed them or a device. To undo it, invite them again."
     # A node that ran from a snapshot can be ahead of the source that has the lost decisions.
     lists = (source.items for source in voter.sources if not source.has_log)
-    # Look at each item on which the audit log and some status list disagree.
-    for item in sorted({item for items in lists for item in {*log.items} ^ {*items}}, key=key_of):
-        if isinstance(item, Approver) and item in log.items:
-            yield f"warning: a status list lacks the approver {item.name} or one of their devices. Repeat any removal."
-        elif isinstance(item, PendingAction) and item.action != "terminate" and item not in log.items:
-            yield f"warning: {item.proposal_id} ({item.action} {item.target!a}) will no longer be executed."
+    for item in sorted({item for items in lists for item in items} - {*log.items}, key=key_of):
+        # A status list has no evidence, and cannot show whether an executor has acted since.
+        if isinstance(item, PendingAction) and item.action != "terminate":
+            yield f"  Lost the decision {item.proposal_id}: {item.action} {item.target!a}"
     for item in repair.pending_actions:
         yield f"warning: executors will run {item.proposal_id} ({item.action} {item.target!a}), possibly again."
 

@@ -16,6 +16,7 @@ from replication.api.messages.audit import GetStatusListFileRequest, StatusListF
 from replication.node.errors import RequestRejectedError
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
+from replication.node.runtime.fork_guard import ForkGuard
 from replication.node.runtime.status import RpcReason
 from replication.node.storage.status_list_files import StatusListFiles
 from replication.protocol.crypto.roles import Role
@@ -25,8 +26,9 @@ from replication.protocol.verify.status_list import HEAD_FILE
 class StatusListService:
     """The gRPC handler that returns the files of a node's status list."""
 
-    def __init__(self, driver: Driver) -> None:
+    def __init__(self, driver: Driver, guard: ForkGuard) -> None:
         self._driver = driver
+        self._guard = guard
         self._files = StatusListFiles()
         self.requested_ms: dict[str, int] = {}
         """The time at which each executor last requested the list. Only an epoch's executors are added."""
@@ -39,6 +41,8 @@ class StatusListService:
             executor.id == identity.name for executor in core.application.epoch.executors
         ):
             self.requested_ms[identity.name] = host_time_ms()
+        if request.epoch_proofs or request.lost_commit:
+            await self._guard.examine(request.epoch_proofs, request.lost_commit)
         content = await self._file(request.name, request.if_none_match, request.wait_ms / 1000)
         if content is None:
             raise RequestRejectedError(

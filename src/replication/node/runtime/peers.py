@@ -17,7 +17,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -39,7 +39,7 @@ from replication.api.key_proofs import (
     response_input,
 )
 from replication.errors import PeerError
-from replication.node.errors import PeerUnreachableError
+from replication.node.errors import NodeStoppingError, PeerUnreachableError
 from replication.node.setup.voter_keys import VoterKeys
 from replication.protocol.crypto.keys import verify
 from replication.protocol.crypto.revocation import parse_entry
@@ -49,7 +49,8 @@ from replication.protocol.ordering.messages import MESSAGES, Message
 from replication.protocol.schema.blocks import Block, Commit
 from replication.protocol.schema.epochs import Voter
 from replication.protocol.schema.signatures import QuorumCertificate
-from replication.v1 import peer_pb2
+from replication.protocol.verify.status_list import HEAD_FILE
+from replication.v1 import audit_pb2, peer_pb2
 
 FETCH_SECONDS: Final = 5.0
 """The deadline for fetching one page of blocks."""
@@ -75,6 +76,7 @@ SILENCE_SECONDS: Final = 30.0
 
 EXCHANGE_PATH: Final = "/replication.v1.PeerService/Exchange"
 FETCH_BLOCKS_PATH: Final = "/replication.v1.PeerService/FetchBlocks"
+STATUS_LIST_PATH: Final = "/replication.v1.AuditService/GetStatusListFile"
 
 _NO_WELCOME: Final = f"the peer did not accept the stream within {HELLO_SECONDS:g} s"
 
@@ -225,6 +227,8 @@ class PeerConnections:
     """
 
     driver: PeerListener
+    proofs_for: Callable[[str], Awaitable[list[bytes]]] | None = None
+    """Returns the epoch proofs to show to a peer whenever it answers, in case it was restored from an old copy."""
 
     def __init__(self, keys: VoterKeys, credentials: PeerCredentials) -> None:
         self.keys = keys
@@ -418,6 +422,7 @@ class _PeerStream:
         try:
             async with asyncio.timeout(HELLO_SECONDS):
                 height, signature = await _read_welcome(call)
+            await self._show_epochs(connection)
             # A node signs a Hello only on the connection that the Hello is bound to, so a relay cannot get a signature.
             if self._has_signed(signature, EXCHANGE_PATH, challenge, connection.hello, b""):
                 await self._use_verified(call)
@@ -427,6 +432,13 @@ class _PeerStream:
             self._log.record(await _describe_failure(call, error))
         finally:
             call.cancel()
+
+    async def _show_epochs(self, connection: _PeerConnection) -> None:
+        with contextlib.suppress(grpc.aio.AioRpcError, NodeStoppingError):
+            if self._owner.proofs_for is not None and (proofs := await self._owner.proofs_for(self.peer)):
+                request = audit_pb2.GetStatusListFileRequest(name=HEAD_FILE, epoch_proofs=proofs)
+                method: Any = connection.channel.unary_unary(STATUS_LIST_PATH)
+                await method(request.SerializeToString(), timeout=HELLO_SECONDS)
 
     async def _use_verified(self, call: Any) -> None:
         self._log.record("")

@@ -334,6 +334,10 @@ class Replica(Generic[E_]):
         """The reason why this replica may not sign, as a message for operators. Empty if it may sign (§9)."""
         return self._recovery.signing_disabled_reason(self.epoch, self.height)
 
+    def disable_signing(self, reason: str) -> None:
+        """Sign nothing more in this epoch. `reason` is a message for operators."""
+        self._safety.disable_signing(reason)
+
     @property
     def is_busy(self) -> bool:
         """Whether this replica is voting on a block and has not timed out of the view."""

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
@@ -22,8 +23,13 @@ from msgspec import Struct
 from replication._util.limits import DAY_MS
 from replication.admin.doctor.checks import THIS_CLIENT, Availability, DoctorFinding, Observations, Severity
 from replication.admin.doctor.examination import SURVEY_SECONDS, collect_observations, examine_nodes
-from replication.api.client import ClientConfig
+from replication.admin.doctor.outcomes import unusable_status_list
+from replication.api.client import AsyncClient, ClientConfig
+from replication.api.client.config import genesis_of
 from replication.api.messages.cluster import ClusterStatus
+from replication.enforcer.gate.sources import NodeSource
+from replication.enforcer.gate.sync import Progress, StatusListSync
+from replication.errors import ReplicationError
 from replication.ui.notify.messages import MAX_EVIDENCE_CHARS, EventType, Notification
 
 INTERVAL_SECONDS: Final = 30.0
@@ -87,6 +93,7 @@ class Watch:
         """How often each warning was present, less how often it was absent, from 1 to its value in `EXAMINATIONS`."""
         self._earlier: dict[str, ClusterStatus] = {}
         """The first status that each node reported at its current height."""
+        self._sync: StatusListSync | None = None
 
     def resume(self, reports: Mapping[str, SentWarnings]) -> None:
         """Keep the warnings of an earlier run open until enough examinations show that they have ended.
@@ -117,7 +124,21 @@ class Watch:
                 self._earlier[node] = status
         observed = replace(observed, earlier=self._earlier)
         findings, _ = await examine_nodes(config, observed, REQUEST_SECONDS, _log.debug)
-        self.update(findings, observed)
+        self.update([*await self._find_rollback(config, observed), *findings], observed)
+
+    async def _find_rollback(self, config: ClientConfig, observed: Observations) -> list[DoctorFinding]:
+        """Follow the status list as a gate does. A rollback shows only beside an earlier list, which no node has."""
+        sync = self._sync = self._sync or StatusListSync(genesis_of(config))
+
+        async def pull(node: str) -> None:
+            with suppress(ReplicationError, TimeoutError):  # The examination reports these.
+                await asyncio.wait_for(sync.pull(Progress(NodeSource(client, node))), REQUEST_SECONDS)
+
+        async with AsyncClient(config, rounds=1) as client:
+            await asyncio.gather(*map(pull, observed.statuses))
+        if (problem := sync.problem()) is None or problem.cause != "rollback":
+            return []
+        return [replace(unusable_status_list("cluster", problem, ""), impact=Availability.UNAVAILABLE)]
 
     def update(self, findings: Iterable[DoctorFinding], observed: Observations | None = None) -> None:
         """Count the findings of one examination. The warnings of a node that did not respond cannot end."""
