@@ -253,9 +253,10 @@ def test_upgrade_and_rollback_of_other_hosts_keep_the_old_client_working(deploym
         assert deployment.services.output("acp admin issuer token viewer auditor")
 
 
-def test_doctor_after_the_upgrade_reports_no_new_problem(deployment: Deployment) -> None:
+def test_doctor_after_the_upgrade_reports_only_the_vote_that_remains(deployment: Deployment) -> None:
     wait_until_healthy(deployment.nodes)
-    assert problems(deployment.nodes[0]) <= deployment.problems_before
+    [reminder] = problems(deployment.nodes[0]) - deployment.problems_before
+    assert f"this release has version {PROTOCOL_VERSION}" in reminder
 
 
 def test_activation_of_the_newest_protocol_fails_no_permit(deployment: Deployment) -> None:
