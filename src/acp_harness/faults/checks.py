@@ -13,6 +13,7 @@ from __future__ import annotations
 import gzip
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property, wraps
 from itertools import combinations, pairwise
@@ -40,6 +41,7 @@ from replication.protocol.schema.tally import Tally
 from replication.protocol.schema.tool_calls.commands import ChargedCall
 from replication.protocol.verify.checkpoint import ExportedBlock
 from replication.protocol.verify.export import Export
+from replication.protocol.verify.genesis_file import known_epochs
 from replication.verify import verify_certificate, verify_export
 
 
@@ -287,9 +289,13 @@ def check_certificates(run_data: RunData) -> Findings:
             yield f"{operation.node}: certificate of {name}: {response['problem']}"
         else:
             texts[name, f"{operation.node} in operation {operation.id}"] = response["text"]
+    known = known_epochs(run_data.genesis)
+    if known.ends:  # After growth, only the audit log proves the blocks of the first few voters.
+        with suppress(VerificationError):  # The check of the exports reports this.
+            verify_export(run_data.longest.lines, run_data.genesis, known)
     for (name, node), text in texts.items():
         try:
-            proof = verify_certificate(text, run_data.genesis)
+            proof = verify_certificate(text, run_data.genesis, known.copy())
         except VerificationError as error:
             yield f"{node}: certificate of {name}: {error}"
             continue
