@@ -196,7 +196,16 @@ class TimedNode(Host):
         if authors:
             self._peer_inbox.charge_authors(authors, spent_us / 1000)
         else:
-            self._peer_inbox.charge(sender, raw, spent_us / 1000, now_ms, is_invalid=is_invalid)
+            self._peer_inbox.charge(
+                sender,
+                raw,
+                spent_us / 1000,
+                now_ms,
+                is_invalid=is_invalid,
+                max_faulty=core.replica.epoch.max_faulty,
+                coordinator=core.replica.coordinator,
+                forwarders=1 if core.replica.is_coordinator else core.replica.epoch.n - 1,
+            )
         if isinstance(raw, AttackMessage):
             self.world.on_attack_processed(raw, spent_us, verifications.count - signatures)
 

@@ -63,6 +63,8 @@ class Attacker:
     directory: Path
     node: str
     answers: Counter[str] = field(default_factory=Counter)
+    place: int = -1
+    """The index of the compromised voter."""
 
     @property
     def genesis(self) -> Genesis:
@@ -71,7 +73,7 @@ class Attacker:
     @property
     def voter(self) -> str:
         """The ID of the compromised voter."""
-        return self.genesis.epoch.ids[-1]
+        return self.genesis.epoch.ids[self.place]
 
     @property
     def key(self) -> SigningKey:
@@ -491,7 +493,7 @@ async def listening(attacker: Attacker, generator: MessageGenerator) -> AsyncIte
     server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(PEER.strip("/"), {"Exchange": handler})])
     tls = attacker.directory / attacker.voter / "tls"
     credentials = grpc.ssl_server_credentials([((tls / "node.key").read_bytes(), (tls / "node.crt").read_bytes())])
-    server.add_secure_port(attacker.genesis.epoch.voters[-1].address, credentials)
+    server.add_secure_port(attacker.genesis.epoch.voters[attacker.place].address, credentials)
     await server.start()
     try:
         await received.wait()
@@ -545,14 +547,26 @@ class Flood:
 
 
 @contextmanager
-def flooding(kind: str, directory: Path, answers: Collection[str] = (), node: str = "node-1") -> Iterator[Flood]:
+def flooding(
+    kind: str, directory: Path, answers: Collection[str] = (), node: str = "node-1", place: int = -1
+) -> Iterator[Flood]:
     """Flood a node until the context exits, and then store the response counts in `Flood.answers`.
 
     The context is entered when the node has returned every response in `answers`, or any response if `answers` is
     empty, but after one minute at the latest.
     """
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.support.node.floods", kind, str(directory), *answers, "--node", node],
+        [
+            sys.executable,
+            "-m",
+            "tests.support.node.floods",
+            kind,
+            str(directory),
+            *answers,
+            "--node",
+            node,
+            f"--place={place}",
+        ],
         stdout=subprocess.PIPE,
         text=True,
         cwd=Path(__file__).parents[3],
@@ -602,5 +616,8 @@ if __name__ == "__main__":
     parser.add_argument("directory", type=Path)
     parser.add_argument("answers", nargs="*")
     parser.add_argument("--node", default="node-1")
+    parser.add_argument("--place", type=int, default=-1)
     arguments = parser.parse_args()
-    asyncio.run(_main(arguments.kind, Attacker(arguments.directory, arguments.node), arguments.answers))
+    asyncio.run(
+        _main(arguments.kind, Attacker(arguments.directory, arguments.node, place=arguments.place), arguments.answers)
+    )
