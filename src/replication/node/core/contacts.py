@@ -41,8 +41,15 @@ class Contacts:
         """Return the voters from which this node has recently received a message."""
         # §11: followers send heartbeats to their peers in rotation.
         beats = max(3, self._application.epoch.n - 1) + CONTACT_GRACE_HEARTBEATS
-        timeout_ms = beats * self._heartbeat_ms * self._replica.pacemaker.timeout_scale
-        return {peer for peer, (heard_ms, _) in self.last_contact.items() if now_ms - heard_ms <= timeout_ms}
+        timeout_ms = beats * self._heartbeat_ms
+        pacemaker = self._replica.pacemaker
+        # §7: a slow cluster waits longer, but only for as long as the pauses between messages have been.
+        return {
+            peer
+            for peer, (heard_ms, _) in self.last_contact.items()
+            if now_ms - heard_ms <= timeout_ms
+            or (now_ms - heard_ms <= timeout_ms * pacemaker.timeout_scale and now_ms <= pacemaker.gone_ms(peer))
+        }
 
     def can_decide(self, now_ms: int) -> bool:
         """Return whether a commit quorum of voters, including this voter, is reachable."""

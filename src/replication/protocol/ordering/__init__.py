@@ -20,7 +20,7 @@ The core:
 The supporting components:
 
 * `mempool` and `batching`: the pending commands, the detection of censorship, and how long to wait for more.
-* `pacemaker`: adaptive timeouts, and every reason to suspect a coordinator.
+* `pacemaker` and `silence`: adaptive timeouts, and every reason to suspect a coordinator.
 * `recovery`: the checks after a restart from a lost or outdated disk.
 * `equivocation`: the detection of conflicting statements.
 * `freshness`: head attestations, by which a quorum confirms that a block is still the newest.

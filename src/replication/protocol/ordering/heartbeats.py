@@ -7,12 +7,18 @@ theirs less often and to a few peers in turn, so that an idle cluster of n nodes
 
 from __future__ import annotations
 
+from math import ceil
 from typing import Final
 
 from replication.protocol.schema.epochs import Epoch
 
 _FOLLOWER_FANOUT: Final = 3
 """The number of peers that get each heartbeat of a follower. A follower's interval is longer by the same factor."""
+
+
+def rotation_beats(voters: int) -> int:
+    """Return the number of heartbeat intervals within which a follower sends a heartbeat to every peer."""
+    return _FOLLOWER_FANOUT * max(1, ceil((voters - 1) / _FOLLOWER_FANOUT))
 
 
 class HeartbeatSchedule:

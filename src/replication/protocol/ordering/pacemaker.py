@@ -11,18 +11,28 @@ Timeouts adapt to the measured commit latency (`BlockTimes`), so that a cluster 
 makes progress. Until there are enough measurements, the timeouts double with every view, so that replicas in different
 views eventually overlap. They do not double for the first f views after a commit, because f coordinators in a row may
 be faulty in an otherwise healthy cluster.
+
+A coordinator that sends nothing at all is not slow but gone, and `silence` gives it a deadline that does not back off.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from replication._util.grouping import group_by_key
+from replication.protocol.ordering.heartbeats import rotation_beats
 from replication.protocol.ordering.messages import TimeoutMessage
+from replication.protocol.ordering.silence import Silences
 from replication.protocol.schema.blocks import Suspect
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.signatures import Signed
+
+REFUTED_HALF_LIFE_MS: Final = 10_000
+"""The time after which a commit latency has halved, as long as it exceeds the newest measurement."""
+
+STALE_HALF_LIFE_MS: Final = 300_000
+"""The time after which a commit latency has halved even without a faster block, as long as it extends the timeouts."""
 
 
 @dataclass(frozen=True)
@@ -76,12 +86,16 @@ class BlockTimes:
     """
 
     def __init__(self) -> None:
-        self._latencies_ms: dict[str, int] = {}
+        self._latencies_ms: dict[str, float] = {}
         """The commit latency of each coordinator, with the most recent coordinator last."""
         self._unproductive: set[str] = set()
         """The coordinators that committed no block in their last view."""
+        self._newest_ms = 0.0
+        """The newest commit latency, under any coordinator."""
         self.last_block_ms = 0
         """The time from proposal to commit of the last measured block."""
+        self.fastest_block_ms: int | None = None
+        """The shortest such time, which shows what the network and the disks need when nothing goes wrong."""
 
     def median_ms(self, max_faulty: int, *, measured_only: bool = False) -> int:
         """Return the median latency. With `measured_only`, coordinators that have committed nothing count as 0."""
@@ -90,7 +104,7 @@ class BlockTimes:
             (0 if measured_only and voter in self._unproductive else latency_ms for voter, latency_ms in last),
             reverse=True,
         )
-        return longest[max_faulty] if len(longest) > max_faulty else 0
+        return int(longest[max_faulty]) if len(longest) > max_faulty else 0
 
     def begin_view(self, coordinator: str, given_ms: int) -> None:
         """Record a provisional commit latency for a new coordinator.
@@ -100,13 +114,14 @@ class BlockTimes:
         self._remember(coordinator, given_ms)
         self._unproductive.add(coordinator)
 
-    def record_latency(self, coordinator: str, took_ms: int) -> None:
+    def record_latency(self, coordinator: str, took_ms: float) -> None:
         """Record that a command took `took_ms` to commit under `coordinator`.
 
         A coordinator cannot fake speed, so the latencies of all coordinators fall toward a lower measurement. A value
         that was only a timeout falls immediately. A measured value falls by a sixteenth, because the next block may be
         larger again.
         """
+        self._newest_ms = took_ms
         if coordinator not in self._unproductive:
             took_ms = max(took_ms, 15 * self._latencies_ms.get(coordinator, 0) // 16)
         for other, latency_ms in self._latencies_ms.items():
@@ -115,7 +130,24 @@ class BlockTimes:
         self._remember(coordinator, took_ms)
         self._unproductive.discard(coordinator)
 
-    def _remember(self, coordinator: str, time_ms: int) -> None:
+    def usual_ms(self, least_ms: int) -> int:
+        """Return the latency of a command at the pace of the fastest block, but at least `least_ms`."""
+        return max(least_ms, 3 * (self.fastest_block_ms or 0))
+
+    def decay(self, elapsed_ms: int, harmless_ms: int) -> None:
+        """Let the latencies fall with time, so that trouble is forgotten however few blocks follow it.
+
+        They fall quickly to the newest measurement. Below that, they fall slowly, so that neither a quiet cluster nor a
+        deliberately slow coordinator preserves them. They stop at `harmless_ms`, or at the latency of the fastest block
+        on a network that has always been slow.
+        """
+        usual_ms = self.usual_ms(harmless_ms)
+        for least_ms, half_life_ms in ((self._newest_ms, REFUTED_HALF_LIFE_MS), (usual_ms, STALE_HALF_LIFE_MS)):
+            for voter, latency_ms in self._latencies_ms.items():
+                decayed_ms = latency_ms * 0.5 ** (elapsed_ms / half_life_ms)
+                self._latencies_ms[voter] = max(decayed_ms, min(latency_ms, least_ms))
+
+    def _remember(self, coordinator: str, time_ms: float) -> None:
         self._latencies_ms.pop(coordinator, None)  # Reinserting moves the coordinator to the end.
         self._latencies_ms[coordinator] = time_ms
 
@@ -130,13 +162,19 @@ class Pacemaker:
     2. It passes complaints to `add_suspect` and `add_timeout`, and sends TIMEOUT once `must_time_out` is true.
     3. It enters the next view once `quorum_of_timeouts` returns the messages for a timeout certificate.
 
-    The caller verifies all signatures. `times` is shared between epochs.
+    The caller verifies all signatures. `times` and `silences` are shared between epochs.
     """
 
-    def __init__(self, epoch: Epoch, settings: ReplicaSettings, times: BlockTimes) -> None:
+    def __init__(self, epoch: Epoch, settings: ReplicaSettings, times: BlockTimes, silences: Silences) -> None:
         self._epoch = epoch
         self._settings = settings
         self._times = times
+        self._silences = silences
+        self._rotation_ms = rotation_beats(epoch.n) * settings.heartbeat_ms
+        """The longest time between two heartbeats from a follower."""
+        self._decayed_ms = 0
+        self.connected_ms = 0
+        """The time at which a peer last connected, which means that earlier messages may have been lost."""
         self._suspects: dict[str, tuple[Signed[Suspect], int]] = {}
         self._timeouts: dict[str, TimeoutMessage] = {}
         self._views_since_commit = 0
@@ -189,6 +227,23 @@ class Pacemaker:
         needed = self._times.median_ms(self._epoch.max_faulty) / self._settings.idle_timeout_ms
         return min(max(1.0, needed), 1 << self._settings.max_backoff)
 
+    def start(self, now_ms: int) -> None:
+        """Start the timers, at the start of the replica or of the epoch."""
+        self.entered_ms = self._decayed_ms = now_ms
+        self._silences.watch(self._epoch.ids, now_ms, self._rotation_ms)
+
+    def decay(self, now_ms: int) -> None:
+        """Let the latency measurements age, about once a second.
+
+        Nothing decays between a view change and the next commit, because liveness needs the timeouts to grow there.
+        """
+        if now_ms - self._decayed_ms < 1_000:
+            return
+        if not self._views_since_commit:
+            self._times.decay(now_ms - self._decayed_ms, self._settings.idle_timeout_ms)
+            self.timeout_scale = self._base_timeout_scale
+        self._decayed_ms = now_ms
+
     def enter_view(self, now_ms: int, coordinator: str) -> None:
         """Restart the timers for a new view, so that its coordinator gets a full timeout."""
         self._views_since_commit += 1
@@ -220,7 +275,11 @@ class Pacemaker:
         """
         started_ms = self._block_started_ms[view]
         block_ms = now_ms - started_ms
-        self._times.last_block_ms = block_ms
+        # This time sets the waits for batches and ballots. The next block need not be held up by lost messages again.
+        longest_ms = max(self.last_block_ms, self._times.usual_ms(self._settings.idle_timeout_ms))
+        self._times.last_block_ms = min(block_ms, longest_ms) if self.connected_ms > started_ms else block_ms
+        if self._times.fastest_block_ms is None or block_ms < self._times.fastest_block_ms:
+            self._times.fastest_block_ms = block_ms
         waited_ms = now_ms - max(started_ms if ready_since_ms is None else ready_since_ms, self.entered_ms)
         # A block without local commands can show that the coordinator is slow, but not that it is fast.
         if ready_since_ms is not None or waited_ms > self.latency_target_ms:
@@ -264,6 +323,15 @@ class Pacemaker:
         """Record that a valid message arrived from the coordinator of this view."""
         self.last_activity_ms = now_ms
 
+    def record_contact(self, voter: str, now_ms: int, *, is_coordinator: bool) -> None:
+        """Record any message from a voter. It shows that the voter is alive, but not that it does its work."""
+        interval_ms = self._settings.heartbeat_ms if is_coordinator else self._rotation_ms
+        self._silences.record(voter, now_ms, interval_ms, may_shrink=not self._views_since_commit)
+
+    def gone_ms(self, voter: str) -> int:
+        """Return the time after which a voter counts as gone, if it sends nothing more."""
+        return self._silences.gone_ms(voter, self._epoch.max_faulty, self._times.fastest_block_ms or 0)
+
     def distrust(self, reason: str) -> None:
         """Suspect the coordinator of this view immediately, because it has provably misbehaved."""
         self.distrust_reason = self.distrust_reason or reason
@@ -273,7 +341,8 @@ class Pacemaker:
     def suspicion_deadlines(self, progress: ViewProgress) -> list[tuple[int, str]]:
         """Return every reason to suspect the coordinator, each with the time after which it applies.
 
-        New reasons belong in this method. No timer starts before the view did, so each coordinator gets a full timeout.
+        New reasons belong in this method. No timer starts before the view did, so each coordinator gets a full timeout,
+        unless it was already silent.
         """
         entered = self.entered_ms
         idle = self.idle_timeout_ms
@@ -293,6 +362,11 @@ class Pacemaker:
         if self.is_slow:
             deadlines.append((entered, f"commands take more than {self.latency_target_ms} ms on average"))
         deadlines.append((max(self.last_activity_ms, entered) + idle, "no valid message arrived from the coordinator"))
+        # §7: this deadline only adds to the others, so a coordinator gains no time by stretching it.
+        gone_ms = max(
+            self.gone_ms(self._epoch.ids[progress.view % self._epoch.n]), entered + self._settings.heartbeat_ms
+        )
+        deadlines.append((gone_ms, "no valid message arrived from the coordinator"))
         if not progress.is_open:
             deadlines.append((entered + idle, "the coordinator has not opened its view"))
         # §15: a replica that signed COMMIT in an earlier view signs no head attestation until the next commit.

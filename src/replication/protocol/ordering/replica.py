@@ -67,6 +67,7 @@ from replication.protocol.ordering.messages import (
 from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings, ViewProgress
 from replication.protocol.ordering.recovery import RestartRecovery
 from replication.protocol.ordering.safety_rules import S, SafetyRules, SafetyState, Statement
+from replication.protocol.ordering.silence import Silences
 from replication.protocol.schema.audit_chain import Equivocation
 from replication.protocol.schema.ballots import SignedBallot
 from replication.protocol.schema.blocks import (
@@ -245,6 +246,8 @@ class Replica(Generic[E_]):
         self._wanted: QuorumCertificate[Prepare] | None = None
         """The prepare certificate of the block that this replica has requested with a `BlockRequest`."""
         self._times = BlockTimes()
+        idle_ms = self._settings.idle_timeout_ms
+        self._silences = Silences(idle_ms - self._settings.heartbeat_ms, idle_ms << self._settings.max_backoff)
         self._now_ms = 0
         self._floor_requested_ms = 0
         self._watch_ms: int | None = None
@@ -451,6 +454,7 @@ class Replica(Generic[E_]):
         """Send a heartbeat to a newly connected peer, and resend the messages that the old connection may have lost."""
         self._now_ms = now_ms
         if peer != self.voter:
+            self.pacemaker.connected_ms = now_ms
             self._send(peer, self._heartbeat())
             self._round.body_sent_ms.pop(peer, None)
             self._send_step(peer)
@@ -486,6 +490,8 @@ class Replica(Generic[E_]):
             may_commit = has_type(message, Commit) and message.record.epoch == self.epoch.number
             if message.record.epoch <= self.epoch.number and not may_commit:
                 return
+        else:
+            self.pacemaker.record_contact(sender, now_ms, is_coordinator=sender == self.coordinator)
         self._handlers[type(message)](sender, message)
 
     def receive_committed(self, sender: str, block: Block, certificate: QuorumCertificate, now_ms: int) -> None:
@@ -517,6 +523,7 @@ class Replica(Generic[E_]):
         """
         self._now_ms = now_ms
         self._recovery.update(self.epoch, self.height)
+        self.pacemaker.decay(now_ms)
         deferred = self._view.deferred
         if deferred is not None and deferred[1].block.height <= self.height + 1:
             self._view.deferred = None
@@ -1446,7 +1453,7 @@ class Replica(Generic[E_]):
         This method must be the first input.
         """
         self._now_ms = now_ms
-        self.pacemaker.entered_ms = now_ms
+        self.pacemaker.start(now_ms)
         state = self._safety.state
         epoch = self.epoch.number
         # Peers that restart will request their newest statements from this replica.
@@ -1508,6 +1515,7 @@ class Replica(Generic[E_]):
         self._builder.begin_epoch()
         self._safety.begin_epoch(self._application.epoch.number)
         self._reset_for_epoch(self.height)
+        self.pacemaker.start(self._now_ms)
         self._heartbeats.send_immediately()  # This replica may have to request its newest statements (§9).
         self._check_incarnation()
 
@@ -1521,8 +1529,7 @@ class Replica(Generic[E_]):
         self._equivocations = EquivocationDetector()
         self._double_votes = DoubleVoteDetector()
         self._freshness = Freshness(self.voter, self._key, self._cluster, self.epoch)
-        self.pacemaker: Pacemaker = Pacemaker(self.epoch, self._settings, self._times)
-        self.pacemaker.entered_ms = self._now_ms
+        self.pacemaker: Pacemaker = Pacemaker(self.epoch, self._settings, self._times, self._silences)
         self._view = _View(0, floor=Floor(base_height))
         self._recovery.begin_epoch()
         self._begin_round()

@@ -8,15 +8,18 @@ from __future__ import annotations
 import pytest
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
-from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings
+from replication.protocol.ordering.pacemaker import BlockTimes, Pacemaker, ReplicaSettings, ViewProgress
+from replication.protocol.ordering.silence import Silences
 
-SETTINGS = ReplicaSettings(idle_timeout_ms=160, busy_timeout_ms=320)
+SETTINGS = ReplicaSettings(heartbeat_ms=40, idle_timeout_ms=160, busy_timeout_ms=320)
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 
 def make_pacemaker(voters: int = 4) -> Pacemaker:
-    return Pacemaker(LedgerBuilder(voters).genesis.epoch, SETTINGS, BlockTimes())
+    pacemaker = Pacemaker(LedgerBuilder(voters).genesis.epoch, SETTINGS, BlockTimes(), Silences(120, 10_240))
+    pacemaker.start(0)
+    return pacemaker
 
 
 @pytest.fixture
@@ -104,6 +107,82 @@ def test_pacemaker_resets_timeouts_after_a_commit_in_the_new_view(pacemaker: Pac
     pacemaker.enter_view(0, "m3")
     commit(pacemaker, "m3", 5)
     assert pacemaker.timeout_scale == 1
+
+
+def test_latencies_decay_with_time_quickly_to_the_newest_and_slowly_below_it(pacemaker: Pacemaker) -> None:
+    """A quiet cluster forgets trouble, and so does one whose coordinator is slow on purpose."""
+    for coordinator in ("m1", "m2", "m3"):
+        pacemaker._times.record_latency(coordinator, 8_000)
+    pacemaker._times.record_latency("m3", 1_600)
+    pacemaker.decay(60_000)
+    assert 8 < pacemaker.timeout_scale <= 10
+    for minute in range(2, 21):
+        pacemaker._times.record_latency("m3", pacemaker.busy_timeout_ms - 1)
+        pacemaker.decay(60_000 * minute)
+    assert pacemaker.timeout_scale == 1
+
+
+def test_latencies_do_not_decay_in_a_cluster_that_has_always_been_slow(pacemaker: Pacemaker) -> None:
+    for view in range(3):
+        pacemaker.start_block(view, 0)
+        pacemaker.measure_block(view, 200, None, 1)
+        pacemaker.record_commit()
+    pacemaker.decay(86_400_000)
+    assert (pacemaker.idle_timeout_ms, pacemaker.last_block_ms, pacemaker.gone_ms("m2")) == (600, 200, 120 + 200)
+
+
+def test_nothing_decays_between_a_view_change_and_the_next_commit(pacemaker: Pacemaker) -> None:
+    """Otherwise the deadlines might never outgrow the delays of a slow network."""
+    for coordinator in ("m2", "m3", "m4"):
+        pacemaker.enter_view(0, coordinator)
+    for now_ms in (1_000, *range(1_040, 61_000, 40)):
+        pacemaker.record_contact("m4", now_ms, is_coordinator=True)
+        pacemaker.decay(now_ms)
+    assert (pacemaker.timeout_scale, pacemaker.gone_ms("m4")) == (4, 61_000 + 240)
+
+
+# ------------------------------------------------------------------------------------------------ silent coordinators
+
+
+def suspected_ms(pacemaker: Pacemaker) -> int:
+    """Return when a follower with nothing pending suspects m2, the coordinator of view 1."""
+    return min(pacemaker.suspicion_deadlines(ViewProgress(1, False, False, True, True, False, 0, None, None)))[0]
+
+
+def pause(pacemaker: Pacemaker, voter: str, pause_ms: int, times: int) -> int:
+    """Let a voter send messages with long pauses, and return how long it may then be silent."""
+    for now_ms in range(pause_ms, pause_ms * times + 1, pause_ms):
+        pacemaker.record_contact(voter, now_ms, is_coordinator=True)
+    return pacemaker.gone_ms(voter) - pause_ms * times
+
+
+def test_silence_deadline_outgrows_repeated_pauses_but_not_one_long_absence(pacemaker: Pacemaker) -> None:
+    assert pause(pacemaker, "m2", 3_600_000, 1) == 40 + 2 * 120
+    assert 3_000 < pause(make_pacemaker(), "m2", 3_000, 6) <= 6_000
+    assert pause(make_pacemaker(), "m2", 60_000, 20) == 40 + 10_240
+
+
+def test_silence_deadline_of_a_correct_voter_follows_f_plus_one_voters_and_no_fewer() -> None:
+    pacemaker = make_pacemaker(7)
+    before_ms = pacemaker.gone_ms("m7")
+    for faulty in ("m2", "m3"):
+        pause(pacemaker, faulty, 3_000, 6)
+    assert pacemaker.gone_ms("m7") == before_ms
+    pause(pacemaker, "m4", 3_000, 6)
+    assert pacemaker.gone_ms("m7") > 3_000
+
+
+def test_coordinator_gains_no_time_by_pausing_before_its_turn(pacemaker: Pacemaker) -> None:
+    pause(pacemaker, "m2", 3_000, 6)
+    pacemaker.enter_view(18_000, "m2")
+    assert suspected_ms(pacemaker) == 18_000 + SETTINGS.idle_timeout_ms
+
+
+def test_coordinator_that_is_already_silent_gets_one_heartbeat_interval(pacemaker: Pacemaker) -> None:
+    pacemaker.enter_view(18_000, "m2")
+    assert suspected_ms(pacemaker) == 18_000 + SETTINGS.heartbeat_ms
+    pacemaker.record_contact("m2", 18_010, is_coordinator=True)
+    assert suspected_ms(pacemaker) == 18_000 + SETTINGS.idle_timeout_ms
 
 
 # -------------------------------------------------------------------------------------------------- slow coordinators
