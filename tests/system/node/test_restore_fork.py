@@ -177,3 +177,19 @@ def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newes
     site.restore("second.backup", "first.backup", "sidecar/gate")
     site.start_node("node-1")
     site.wait_for_status("quarantined")
+
+
+@pytest.mark.slow
+def test_restored_voter_that_has_added_a_voter_of_its_own_is_stopped(site: CopiedVoter) -> None:
+    site.add("node-2")
+    site.quarantine("node-1", "node-2")
+    for name in "sidecar", "node-2", "issuer":
+        site.stop(name)
+    site.lose()
+    site.restore("second.backup")
+    site.start_node("node-1")
+    (site.issuer_dir / "epochs.json").unlink(missing_ok=True)
+    site.start_issuer()
+    site.add("node-3")
+    site.start_sidecar()
+    site.assert_stops()
