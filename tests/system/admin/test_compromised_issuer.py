@@ -273,7 +273,9 @@ def test_node_whose_key_is_replaced_loses_its_streams_but_keeps_catching_up(
     with patch(
         "replication.api.client.transport._EndpointChannel._follow"
     ):  # A thief would not announce the new epoch.
-        with Client(replace(joined_later, _epochs=None), rounds=1) as uninformed:
+        with Client(
+            replace(joined_later, genesis=replace(cluster.genesis, homes=()), _epochs=None), rounds=1
+        ) as uninformed:
             assert uninformed.get_proposal(proposal.id, node="node-4").id == proposal.id
         with Client(joined_later, rounds=1) as client, pytest.raises(UnavailableError, match="did not prove"):
             client.get_proposal(proposal.id, node="node-4")
