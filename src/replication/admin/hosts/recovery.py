@@ -305,9 +305,7 @@ def _doubt(last: Header, known: EpochChain) -> str:
             "The cluster was founded with one voter, whose key alone could have forged the sources. Put a trusted "
             f"host's {EPOCHS_FILE} beside the file that you pass as --genesis."
         )
-    signers = known.at(last.epoch)
-    retired = sum(known.latest.key(voter.id) != voter.public_key for voter in signers.voters)
-    if last.height and last not in known.ends and retired + known.latest.max_faulty >= signers.quorum:
+    if last.height and last not in known.ends and known.is_retired(last.epoch):
         return (
             f"A source ends in epoch {last.epoch}, whose keys have since been retired and could have forged it. Omit "
             "that source, or add a newer one."
