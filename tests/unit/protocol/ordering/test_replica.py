@@ -607,7 +607,7 @@ def test_equivocating_voter_is_proven_faulty_even_if_it_rejoins(world: SmallWorl
 
 def test_equivocation_during_voter_removal_does_not_stall_cluster() -> None:
     """An equivocation proof against a removed voter would make a block invalid."""
-    world = SmallWorld(5)
+    world = SmallWorld(5, is_unanimous=True)
     world.decide()
     forger = Forger(world)
     removal = encode(Remove("m4"))
