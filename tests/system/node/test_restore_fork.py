@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from replication.admin.hosts import only_voter
 from replication.api.client import AsyncClient, Client, ClientConfig
 from replication.api.messages.audit import GetStatusListFileRequest
 from replication.cli.common.main import main
+from replication.node.setup.directory import NodeDirectory
+from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.protocol.verify.status_list import HEAD_FILE, read_head
 from replication.ui.notify.watch import EXAMINATIONS, OUTAGE, Watch
 
@@ -110,9 +113,20 @@ def test_voter_from_before_the_growth_is_stopped_by_a_sidecar_or_a_peer_and_then
 
     # Without a database, the voter lacks the same proofs, but signs nothing.
     shutil.rmtree(site.node / "data")
-    site.start_sidecar()
+    site.stop("node-2")
     site.start_node("node-1")
-    wait_for(lambda: "caught up" in site.log("node-1"), "the lost blocks")
+    sockets = {"node-1": NodeDirectory(site.node).socket}  # Such a node serves no other client.
+    config = replace(ClientConfig.from_directory(site.root / "reader"), sockets=sockets, prefer_sockets=True)
+    proofs = tuple(map(encode, known_epochs(load_genesis(site.node / "genesis.json")).proofs))
+    assert len(proofs) == 2
+
+    async def show() -> None:
+        async with AsyncClient(config) as client:
+            await client.call(GetStatusListFileRequest(HEAD_FILE, epoch_proofs=proofs), node="node-1")
+
+    asyncio.run(show())
+    site.start_node("node-2")
+    wait_for(lambda: "caught up on" in site.log("node-1"), "the lost blocks")
 
 
 def test_repeated_restore_with_a_clock_that_is_behind_is_stopped_and_the_first_continues(
