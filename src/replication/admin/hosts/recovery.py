@@ -16,7 +16,7 @@ import itertools
 import shutil
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -276,9 +276,7 @@ def merge_epochs(sources: Sequence[RecoverySource], paths: Sequence[Path], genes
     for directory in sorted(filter(Path.is_dir, {*paths, *(source.path for source in sources)})):
         with _refusing(directory):
             chains.append((directory, load_epochs(directory, genesis)))
-        for file in directory.glob(file_name("epochs", "*")):
-            with suppress(ReplicationError):  # As in a sidecar, a leftover file counts only if it verifies.
-                chains.append((file, EpochChain.read(StatusListCache(directory).read(file.name), genesis)))
+        chains += [(directory, chain) for chain in StatusListCache(directory).epoch_chains(genesis)]
     longest_path, longest = max(chains, key=lambda pair: len(pair[1].proofs))
     for path, chain in chains:
         with _refusing(f"{path} conflicts with {longest_path}"):

@@ -56,7 +56,6 @@ from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.genesis import Genesis, parse_genesis
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.genesis_file import EPOCHS_FILE, load_epochs, load_genesis
-from replication.protocol.verify.status_list import file_name
 
 SIDECAR_OPTIONS: Final = "--listen 127.0.0.1:8090"
 
@@ -260,10 +259,10 @@ def publish_epochs() -> None:
 
 def _sidecar_epochs(genesis: Genesis) -> bytes:
     """Return the epochs in the sidecar's directory and in its cache, which is all that a follower of mirrors has."""
-    epochs, cache = load_epochs(SIDECAR.directory, genesis), StatusListCache(GATE_DIR)
-    for file in GATE_DIR.glob(file_name("epochs", "*")):
-        with suppress(ReplicationError):  # The sidecar also ignores a damaged file, and may be deleting an old one.
-            epochs.learn(EpochChain.read(cache.read(file.name), genesis))
+    epochs = load_epochs(SIDECAR.directory, genesis)
+    for cached in StatusListCache(GATE_DIR).epoch_chains(genesis):
+        with suppress(ReplicationError):  # The sidecar also ignores a file that contradicts its own.
+            epochs.learn(cached)
     return epochs.text
 
 

@@ -22,6 +22,9 @@ from typing import Final
 
 from replication._util.host.descriptors import file_version, opened, try_lock
 from replication.enforcer.errors import StatusListLockedError, StatusListUnusableError
+from replication.errors import ReplicationError
+from replication.protocol.schema.genesis import Genesis
+from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.status_list import (
     HEAD_FILE,
     IMMUTABLE_FILE,
@@ -158,6 +161,12 @@ class StatusListCache:
                 "missing", f"cannot read {self.path / name}: {error.strerror}. {advice}"
             ) from error
         return raw if name == HEAD_FILE else check_file(name, raw)
+
+    def epoch_chains(self, genesis: Genesis) -> Iterator[EpochChain]:
+        """Yield the epochs of each cached file that verifies, even if the head file is lost or names another."""
+        for path in self.path.glob(file_name("epochs", "*")):
+            with suppress(ReplicationError):  # The file can be damaged, or the writer may be deleting it.
+                yield EpochChain.read(self.read(path.name), genesis)
 
     def is_rolled_back(self, report: StatusListReport) -> bool:
         """Return whether this host has recorded a rollback of the history to which a status list belongs."""
