@@ -107,6 +107,33 @@ def test_new_voter_joins_while_one_of_four_is_dead():
     assert with_dead(4, 3, spares=1).add(4)
 
 
+@pytest.mark.parametrize(("voters", "protocol", "kind"), [(3, 3, "upgrade"), (4, 4, "remove")])
+def test_voter_that_must_rejoin_does_not_count(voters, protocol, kind):
+    world = GrowthWorld(voters, protocol=protocol)
+    last = world.host(voters - 1)
+    last.wipe()  # The ledger defers a second rejoin for a minute.
+    world.pass_ms(2_000)
+    last.wipe()
+    world.pass_ms(2_000)
+    assert not world.change(kind, 1)
+    assert f"{last.voter} is not signing" in vote_by_hand(world, 0).message
+    assert world.happens(lambda: not world.core(0).application.state.open, within_ms=70_000)
+    world.decide()
+
+
+def test_approved_removal_of_the_dead_voter_does_not_hide_a_pair_that_stalls():
+    world = with_dead(4, 3, protocol=3)
+    for core in world.cores:
+        core.change_policy(has_policy=False, has_function=False, approver_policy=None)
+    upgrade = UpdateRules(replace(world.checkers.epoch.rules, protocol_version=4))
+    accepted = []
+    for target, change in ("m3", Remove("m3")), ("rules", upgrade), ("m2", Remove("m2")):
+        world.ask(world.host(0), GOVERNANCE, target, encode(change))
+        world.pass_ms(500)
+        accepted.append(vote_by_hand(world, 0).accepted)
+    assert accepted == [True, True, False]
+
+
 def test_reloaded_policy_decides_anew_about_an_approval_that_was_held_back():
     world = with_dead(4, 3)
     assert not world.change("remove", 1)

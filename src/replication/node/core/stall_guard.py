@@ -7,7 +7,6 @@ that state: a new voter is running when it joins, and a replaced key has an owne
 from __future__ import annotations
 
 from contextlib import suppress
-from functools import reduce
 from typing import cast
 
 from replication._util.limits import PROTOCOL_VERSION
@@ -39,8 +38,9 @@ class StallGuard:
             return ""
         alone = self._after(state.epoch, item.proposal)
         # An approval cannot be taken back, so a removal and a new version must also leave a quorum together.
+        # Pairs suffice, because a change supersedes the other open ones of its kind.
         approved = (other.proposal for key, other in state.open.items() if self._local_voter.has_approved(key))
-        for after in alone, reduce(self._after, approved, alone):
+        for after in alone, *(self._after(alone, other) for other in approved):
             version = after.rules.protocol_version
             problems = {voter: why for voter in after.ids if (why := self._problem_of(voter, version, now_ms))}
             if after.n - len(problems) < after.quorum:
@@ -68,6 +68,8 @@ class StallGuard:
                 return "is unreachable"
             if heartbeat.epoch < state.epoch.number:
                 return "is catching up"
+            if heartbeat.wants_last_signed:  # It may need a quorum to rejoin.
+                return "is not signing"
         if self.versions.get(voter, PROTOCOL_VERSION) < version:
             return f"needs a release that supports protocol version {version}"
         return ""

@@ -101,7 +101,7 @@ class Heartbeat(TaggedStruct, frozen=True, tag="heartbeat"):
         size: The number of entries in the sender's audit log.
         head: The hash of the sender's last audit entry.
         latest: The sender's newest commit certificate.
-        wants_last_signed: Whether the sender has restarted and requests a `LastSigned` reply (§9).
+        wants_last_signed: Whether the sender may not sign, as after a restart, and requests a `LastSigned` reply (§9).
         fresh: The sender's latest signed statement that a block was still the newest at a certain time (§15).
     """
 

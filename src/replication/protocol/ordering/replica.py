@@ -1390,9 +1390,7 @@ class Replica(Generic[E_]):
 
     def _heartbeat(self) -> Heartbeat:
         header = self.head
-        is_recovering = (
-            self.is_voter and not self._safety.signing_disabled_reason and bool(self.signing_disabled_reason)
-        )
+        is_recovering = self.is_voter and bool(self.signing_disabled_reason)
         return Heartbeat(
             self.epoch.number,
             self.view,
@@ -1557,6 +1555,8 @@ class Replica(Generic[E_]):
 
     def _on_last_signed(self, sender: str, message: LastSigned) -> None:
         """Check for a disk rollback, using a peer's copies of the last messages that this replica signed (§9)."""
+        if self._safety.signing_disabled_reason:
+            return
         for statement in message.statements:
             if self._recovery.check_rollback(statement, self.epoch):
                 self._request_join()
