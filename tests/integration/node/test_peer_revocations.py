@@ -9,6 +9,7 @@ from functools import wraps
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from tests.support.node.auth_server import epoch_of
@@ -21,7 +22,7 @@ from replication.node.runtime.later_epochs import learn_later_voters, may_be_mis
 from replication.node.runtime.peers import RevocationReport
 from replication.node.runtime.revocations import PeerRevocations
 from replication.node.setup.directory import NodeDirectory, read_revoked
-from replication.protocol.schema.epochs import Voter
+from replication.protocol.schema.epochs import Replace, Voter
 
 THIEF, HONEST = "name:thief", "name:honest"
 HEIGHT = 10
@@ -190,6 +191,34 @@ async def test_revoked_client_stays_refused_if_the_list_cannot_be_written(tmp_pa
     node.node_dir.revoked.parent.rmdir()
     async with node.running():
         assert await node.served() == {HONEST}
+
+
+@in_event_loop
+async def test_lists_are_counted_only_when_they_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    count = Mock(wraps=revocations._count_new_entries)
+    monkeypatch.setattr(revocations, "_count_new_entries", count)
+    node = AskingNode(tmp_path, 4, m2=report(THIEF), m3=report())
+    async with node.running():
+        await run_tasks()
+        assert (count.call_count, node.task.done()) == (1, False)
+
+
+@pytest.mark.usefixtures("fast_signatures")
+@in_event_loop
+async def test_node_does_not_wait_for_a_voter_at_an_address_that_it_has_left() -> None:
+    ledger = grow(LedgerBuilder(1), ["x1", "x2"])
+    known = known_epochs(ledger)
+    ledger.change(Replace("x2", ledger.voter("x2", address="moved:7001")))
+
+    async def fetch_epoch_proofs(peer: str, first: int) -> list[bytes]:
+        if peer == "x2":
+            raise PeerUnreachableError("moved")
+        return [encode(proof) for proof in known_epochs(ledger).proofs if proof.commit.record.epoch >= first]
+
+    peers: Any = SimpleNamespace(keys=SimpleNamespace(voter="x1"), fetch_epoch_proofs=fetch_epoch_proofs)
+    task = asyncio.create_task(learn_later_voters(peers, known))
+    await run_tasks()
+    assert task.result()
 
 
 @pytest.mark.usefixtures("fast_signatures")

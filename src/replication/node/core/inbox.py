@@ -21,7 +21,7 @@ MIN_MESSAGE_BYTES: Final = 4 * 1024
 """The minimum size that is charged for a message, which limits a peer's queue to 2,048 messages."""
 
 CPU_SHARE: Final = 0.25
-"""The fraction of this node's time that any f senders may use together.
+"""The fraction of this node's time that any f senders other than the coordinator may use together.
 
 Busy honest voters need about a tenth for every f of them, because there are at least 3f senders.
 """

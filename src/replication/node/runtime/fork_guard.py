@@ -33,8 +33,8 @@ from replication.protocol.verify.genesis_file import EPOCHS_FILE
 RESTORE_PREFIX: Final = "restore "
 """In the hard state, precedes the block hash of a restore's clock repair. The value is the time of the next start."""
 
-ROLLBACK_KEY: Final = "rollback"
-"""The name in the hard state of the reason why the only voter signs nothing until it is restored."""
+ROLLBACK_KEY: Final = "rollback in epoch {}."
+"""The name in the hard state of the reason why the only voter signs nothing more in an epoch. A restore ends it."""
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class ForkGuard:
         if unstarted := {name: b"%d" % host_time_ms() for name, value in restores.items() if not value}:
             store.write(Write(hard_state={**unstarted}))
         self._started_ms = {name.removeprefix(RESTORE_PREFIX): int(ms) for name, ms in (restores | unstarted).items()}
-        for reason in store.hard_state.with_prefix(ROLLBACK_KEY).values():
+        for reason in store.hard_state.with_prefix(ROLLBACK_KEY.format(store.state.epoch.number)).values():
             driver.core.replica.disable_signing(reason.decode())
 
     async def proofs_for(self, peer: str) -> list[bytes]:
@@ -105,5 +105,5 @@ class ForkGuard:
                 "node restore with the status lists of the agent hosts"
             )
             self._driver.core.replica.disable_signing(reason)
-            store.write(Write(hard_state={ROLLBACK_KEY: reason.encode()}))
+            store.write(Write(hard_state={ROLLBACK_KEY.format(store.state.epoch.number): reason.encode()}))
             _log.critical("signing nothing more, because %s", reason)

@@ -27,9 +27,9 @@ def may_be_misled(known: EpochChain, height: int) -> bool:
 
 
 async def learn_later_voters(peers: PeerConnections, known: EpochChain) -> bool:
-    """Extend `known` until it has other voters, or two voters know of no later epoch. Return whether it has others."""
-    voters = known.latest.ids
-    others = set(voters) - {peers.keys.voter}
+    """Extend `known` until its voters change, or two of them know of no later epoch. Return whether they changed."""
+    voters = known.latest.voters
+    others = set(known.latest.ids) - {peers.keys.voter}
     waiting = set(others)
 
     async def ask(peer: str) -> None:
@@ -42,6 +42,6 @@ async def learn_later_voters(peers: PeerConnections, known: EpochChain) -> bool:
 
     while True:
         await asyncio.gather(*map(ask, sorted(waiting)))
-        if known.latest.ids != voters or len(others - waiting) >= min(len(others), 2):
-            return known.latest.ids != voters
+        if known.latest.voters != voters or len(others - waiting) >= min(len(others), 2):
+            return known.latest.voters != voters
         await asyncio.sleep(RETRY_SECONDS)

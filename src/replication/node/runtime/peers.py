@@ -209,6 +209,10 @@ class PeerCredentials:
     certificate: bytes
 
 
+MAX_REPORTED_REVOCATIONS: Final = 250_000
+"""The number of entries that a node reads from a peer's revocation list. A full list of digests has no more."""
+
+
 class RevocationReport(NamedTuple):
     """A voter's height and revocation list. `entries` is None if its release does not report the list."""
 
@@ -303,7 +307,8 @@ class PeerConnections:
             raise PeerUnreachableError(f"The connection to {voter.id} is for another key")
         # No block is that high, so a release that ignores the request for the list sends only its height.
         page = await self._fetch(voter.id, peer_pb2.FetchBlocksRequest(from_height=MAX_INTEGER, wants_revocations=True))
-        entries = await asyncio.to_thread(frozenset, filter(None, map(parse_entry, page.revocations.split())))
+        lines = page.revocations.split(maxsplit=MAX_REPORTED_REVOCATIONS)[:MAX_REPORTED_REVOCATIONS]
+        entries = await asyncio.to_thread(frozenset, filter(None, map(parse_entry, lines)))
         return RevocationReport(page.height, entries if page.HasField("revocations") else None)
 
     async def _fetch(self, peer: str, query: peer_pb2.FetchBlocksRequest) -> peer_pb2.BlockPage:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
+from collections.abc import Set
 from contextlib import suppress
 from typing import Final
 
@@ -36,6 +37,12 @@ FIRST_ANSWER_SECONDS: Final = 1.0
 WARNING_INTERVAL_SECONDS: Final = 600.0
 
 _log = logging.getLogger(__name__)
+
+
+def _count_new_entries(lists: list[frozenset[str]], own: Set[str], threshold: int) -> tuple[int, list[str]]:
+    """Return the most reports of any entry that `own` lacks, and those entries that have at least `threshold`."""
+    counts = Counter(entry for revoked in lists for entry in revoked if entry not in own)
+    return max(counts.values(), default=0), sorted(entry for entry, count in counts.items() if count >= threshold)
 
 
 class PeerRevocations:
@@ -95,18 +102,22 @@ class PeerRevocations:
 
     async def adopt(self) -> None:
         """Add the missing entries to the node's list, and return once no further answer could add another."""
+        counted, most, agreed = None, 0, list[str]()
         while True:
             await asyncio.gather(*map(self._ask, self._voters))
             self._has_asked.set()
             if self._is_informed():
                 lists, missing = self._lists()
-                counts = Counter(entry for revoked in lists for entry in revoked - self._tls.files.revoked)
-                if max(counts.values(), default=0) + missing < self._threshold:
+                # A faulty voter can send a long list, and another voter's answer can be missing for days.
+                if (inputs := (lists, self._tls.files.revoked, self._threshold)) != counted:
+                    counted, (most, agreed) = inputs, await asyncio.to_thread(_count_new_entries, *inputs)
+                if most + missing < self._threshold:
                     break
-                if agreed := sorted(entry for entry, count in counts.items() if count >= self._threshold):
+                if agreed:
                     await self._add(agreed)
             await asyncio.sleep(ROUND_SECONDS)
         self._was_informed = True
+        self._reports.clear()
         self._node_dir.revocations_pending.unlink(missing_ok=True)
 
     @property
