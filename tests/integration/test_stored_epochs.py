@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import os
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
@@ -149,7 +150,7 @@ def test_stored_epochs_are_verified_once_and_shared_by_no_two_readers(
     assert (second.pins, second.confirmed) == (pins, {})
 
 
-@pytest.mark.parametrize("damage", ["empty", "cut", "foreign", "directory"])
+@pytest.mark.parametrize("damage", ["empty", "cut", "foreign", "directory", "fifo"])
 def test_unusable_epochs_file_stops_every_reader_until_it_is_repaired(
     damage: str, genuine: LedgerBuilder, home: Path
 ) -> None:
@@ -157,6 +158,8 @@ def test_unusable_epochs_file_stops_every_reader_until_it_is_repaired(
     file.unlink()
     if damage == "directory":
         file.mkdir()
+    elif damage == "fifo":
+        os.mkfifo(file)
     else:
         file.write_bytes({"empty": b"", "cut": text[:-50], "foreign": known_epochs(LedgerBuilder(4)).text}[damage])
     genesis = load_genesis(home / "genesis.json")
@@ -189,7 +192,55 @@ def test_directory_of_a_successor_does_not_stop_the_verification_of_the_old_clus
         assert main(("verify", str(file), "--genesis", str(home / "genesis.json"), "--dir", str(successor))) == code
     (successor / "epochs.json").unlink()
     pull(StatusListSync(old), publish(genuine, home / "gate"))
+    client = KnownEpochs.of(old, successor / "old-genesis.json")
+    client.chain.learn(known_epochs(genuine))
+    client.sync()
     assert not (successor / "epochs.json").exists()
+
+
+@pytest.mark.parametrize("epochs", ["text", "fifo"])
+@pytest.mark.parametrize("genesis", ["none", "text", "fifo", "other cluster"])
+def test_gate_ignores_unrelated_files_beside_its_cache(
+    genesis: str, epochs: str, genuine: LedgerBuilder, home: Path
+) -> None:
+    contents = {"text": b'{"train": 30}', "other cluster": LedgerBuilder(4).genesis.raw}
+    for name, kind in ("genesis.json", genesis), ("epochs.json", epochs):
+        if kind == "fifo":
+            os.mkfifo(home.parent / name)
+        elif kind != "none":
+            (home.parent / name).write_bytes(contents[kind])
+    running = Gate(load_genesis(home / "genesis.json"), publish(genuine, home.parent / "gate"))
+    assert running.check("agent-8").allowed
+    assert running.check("agent-7").status == "quarantined"
+
+
+def test_two_clusters_share_a_directory_of_genesis_files(genuine: LedgerBuilder, tmp_path: Path) -> None:
+    (other := LedgerBuilder(4)).decide("quarantine", "agent-9")
+    (tmp_path / "prod.json").write_bytes(genuine.genesis.raw)
+    (tmp_path / "staging.json").write_bytes(other.genesis.raw)
+    prod, staging = load_genesis(tmp_path / "prod.json"), load_genesis(tmp_path / "staging.json")
+    pull(StatusListSync(prod), publish(genuine, tmp_path / "prod"))
+    assert not (tmp_path / "epochs.json").exists()
+    for genesis, ledger, name in (prod, genuine, "prod.json"), (staging, grow(other, ["x1"]), "staging.json"):
+        client = KnownEpochs.of(genesis, tmp_path / name)
+        client.chain.learn(known_epochs(ledger))
+        assert client.sync().latest == ledger.epoch
+    assert (tmp_path / "epochs.json").read_bytes() == known_epochs(genuine).text
+    pull(sync := StatusListSync(staging), publish(other, tmp_path / "staging"))
+    assert sync.problem() is None
+    assert Gate(staging, tmp_path / "staging").check("agent-8").allowed
+    assert Gate(prod, tmp_path / "prod").check("agent-8").allowed
+    assert not genesis_file.has_stored_epochs(staging)
+
+
+@pytest.mark.parametrize("damage", ["cut", "forged"])
+def test_damaged_epochs_stop_a_reader_whose_genesis_file_has_another_name(
+    damage: str, genuine: LedgerBuilder, home: Path
+) -> None:
+    text = known_epochs(genuine).text
+    (home / "epochs.json").write_bytes(text[:-50] if damage == "cut" else text.replace(b'"x3"', b'"x4"'))
+    genesis = load_genesis((home / "genesis.json").rename(home / "prod.json"))
+    assert "epochs.json is damaged" in Gate(genesis, publish(genuine, home / "gate")).check("agent-8").reason
 
 
 @pytest.mark.parametrize("has_own_growth", [False, True])
@@ -264,8 +315,10 @@ def test_sync_that_is_running_notices_later_epochs(genuine: LedgerBuilder, fork:
     assert sync.report is None
 
 
-@pytest.mark.parametrize("name", ["genesis.json", "production.json"])
-@pytest.mark.parametrize("reader", ["mirror", "cache", "client"])
+@pytest.mark.parametrize(
+    ("reader", "name"),
+    [("mirror", "genesis.json"), ("cache", "genesis.json"), ("client", "genesis.json"), ("client", "production.json")],
+)
 def test_reader_stores_the_epochs_that_it_learns(
     reader: str, name: str, genuine: LedgerBuilder, fork: LedgerBuilder, tmp_path: Path
 ) -> None:
@@ -277,7 +330,7 @@ def test_reader_stores_the_epochs_that_it_learns(
     elif reader == "cache":
         asyncio.run(StatusListSync(genesis, directory).restore())
     else:
-        epochs = KnownEpochs.of(genesis)
+        epochs = KnownEpochs.of(genesis, tmp_path / name)
         epochs.chain.learn(known_epochs(genuine))
         epochs.sync()
     check_verifiers(load_genesis(tmp_path / name), genuine, fork)

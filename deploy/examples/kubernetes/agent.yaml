@@ -97,7 +97,8 @@ spec:
           resources: *resources
           volumeMounts:
             - {name: socket, mountPath: /run/acp, readOnly: true}
-            # The supervisor reads only these two public parts of the sidecar's directory.
+            # The supervisor reads only these public parts of the sidecar's directory. The two files stay as they were
+            # when the container started, and later changes of the voters arrive with the status list.
             - {name: data, mountPath: /status/genesis.json, subPath: enforcer/genesis.json, readOnly: true}
             - {name: data, mountPath: /status/epochs.json, subPath: enforcer/epochs.json, readOnly: true}
             - {name: data, mountPath: /status/gate, subPath: enforcer/gate, readOnly: true}

@@ -59,7 +59,15 @@ def test_copy_epochs_after_growth_gives_them_to_the_agents(genuine: LedgerBuilde
 
 
 def test_copy_epochs_without_a_change_does_not_vouch_for_the_only_voter() -> None:
+    (alone := LedgerBuilder(1, key=real_key)).block()
+    for name, raw in build_status_list_files(alone).items():
+        Path("gate", name).write_bytes(raw)
     assert (copy_epochs(), AGENTS.exists()) == (ExitCode.OK, False)
+
+
+def test_copy_epochs_without_a_change_creates_the_file_of_a_sidecar_that_has_joined() -> None:
+    SIDECAR.write_bytes(text := known_epochs(LedgerBuilder(1, key=real_key)).text)
+    assert (copy_epochs(), AGENTS.read_bytes()) == (ExitCode.OK, text)
 
 
 @pytest.mark.parametrize(

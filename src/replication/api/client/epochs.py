@@ -48,15 +48,20 @@ class KnownEpochs:
     """The version of the file and the number of proofs in `chain` when the two last matched."""
 
     @classmethod
-    def of(cls, genesis: Genesis) -> Self:
+    def of(cls, genesis: Genesis, file: Path | None = None) -> Self:
         """Read the epochs that this host has stored for a cluster.
+
+        New epochs are stored beside `file`, the genesis file of any name that the client was given, unless a
+        `genesis.json` says whose directory that is.
 
         Raises:
             OperatorError: A file is unreadable, forged or from another cluster.
         """
         versions = stored_versions(genesis)
         chain = known_epochs(genesis)
-        return cls(chain, next(iter(genesis_files(genesis)), None), (versions, len(chain.proofs)))
+        if file is None or file.with_name("genesis.json").exists():
+            file = next(iter(genesis_files(genesis)), None)
+        return cls(chain, file and file.absolute(), (versions, len(chain.proofs)))
 
     def copy(self) -> Self:
         """Return a copy for one client, because a chain is not thread-safe."""

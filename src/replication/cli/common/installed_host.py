@@ -246,8 +246,7 @@ def publish_epochs() -> None:
     raw = run_as(SIDECAR.user, lambda: _sidecar_epochs(genesis), bytes)
     known = load_epochs(file.parent, genesis)  # Only now, because the sidecar's user can delay the child at will.
     try:
-        # Without a change, no file is created. It would tell a sidecar that a mirror's only voter is still alone.
-        if known.learn(EpochChain.read(raw, genesis)):
+        if raw and (known.learn(EpochChain.read(raw, genesis)) or not file.exists()):
             host_services.write_config_file(file, known.text, 0o644)
     except VerificationError as error:
         raise OperatorError(
@@ -258,12 +257,15 @@ def publish_epochs() -> None:
 
 
 def _sidecar_epochs(genesis: Genesis) -> bytes:
-    """Return the epochs in the sidecar's directory and in its cache, which is all that a follower of mirrors has."""
+    """Return the epochs in the sidecar's directory and in its cache, which is all that a follower of mirrors has.
+
+    The result is empty if only a cache says that nothing has changed, which a mirror cannot vouch for.
+    """
     epochs = load_epochs(SIDECAR.directory, genesis)
     for cached in StatusListCache(GATE_DIR).epoch_chains(genesis):
         with suppress(ReplicationError):  # The sidecar also ignores a file that contradicts its own.
             epochs.learn(cached)
-    return epochs.text
+    return epochs.text if epochs.proofs or (SIDECAR.directory / EPOCHS_FILE).exists() else b""
 
 
 def _require_expected(genesis: Genesis, file: Path, token: Token, cluster_id: str | None) -> None:

@@ -11,16 +11,14 @@ one records it in the directory, so that its gates keep blocking all agents afte
 
 from __future__ import annotations
 
-import errno
 import os
-import stat
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.host.descriptors import file_version, opened, try_lock
+from replication._util.host.descriptors import file_version, read_regular_file, try_lock
 from replication.enforcer.errors import StatusListLockedError, StatusListUnusableError
 from replication.errors import ReplicationError
 from replication.protocol.schema.genesis import Genesis
@@ -119,16 +117,6 @@ def preference(report: StatusListReport) -> tuple[int, int, bool, int]:
     return epoch, height, True, time_ms
 
 
-def _read_regular_file(path: Path, limit: int) -> bytes:
-    """Return up to `limit` bytes of a file. A FIFO, a device or a leased file raises OSError and never blocks."""
-    with opened(path, os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY) as descriptor:
-        metadata = os.fstat(descriptor)
-        if not stat.S_ISREG(metadata.st_mode):
-            raise OSError(errno.EINVAL, "Not a regular file")
-        with os.fdopen(descriptor, "rb", closefd=False) as file:
-            return file.read(min(metadata.st_size, limit))
-
-
 class StatusListCache:
     """A directory of status list files that every user can read, regardless of the umask.
 
@@ -154,7 +142,7 @@ class StatusListCache:
             VerificationError: The content does not match the digest.
         """
         try:
-            raw = _read_regular_file(self.path / name, max_bytes(name))
+            raw = read_regular_file(self.path / name, max_bytes(name))
         except OSError as error:
             advice = "Check that acp sidecar (or acp up) is running for this directory, and read its log"
             raise StatusListUnusableError(
