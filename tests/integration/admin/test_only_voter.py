@@ -22,25 +22,26 @@ from tests.support.protocol.ledger_builder import LedgerBuilder, known_epochs, r
 from tests.support.protocol.status_lists import build_status_list_files, write_status_list
 
 from replication._util import files as private_files
-from replication._util.codec import decode
+from replication._util.codec import decode, encode
 from replication._util.files import write_private
 from replication.admin.enrollment.provision import configure, provision_cluster
 from replication.admin.hosts.backups import back_up
 from replication.cli.common.main import ExitCode, main
 from replication.consensus.approval import ActionRules, ApprovalRules
 from replication.enforcer.gate.gate import Gate
+from replication.enforcer.gate.lost_holds import returned_approvers
 from replication.enforcer.gate.sources import StatusListSource
 from replication.enforcer.gate.sync import Progress, StatusListSync
-from replication.errors import VerificationError
+from replication.errors import NotFoundError, VerificationError
 from replication.node.setup.directory import NodeDirectory, open_node_dir
 from replication.node.storage.state_transfer import state_lines
 from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.approvers import RemoveApprover
-from replication.protocol.schema.epochs import Add, AddExecutor, Remove, UpdateRules
+from replication.protocol.schema.epochs import Add, AddExecutor, Remove, RepairClock, UpdateRules
 from replication.protocol.schema.restrictions import Restriction
-from replication.protocol.schema.status_list import Hold
+from replication.protocol.schema.status_list import Approver, EnrolledDevice, Hold
 from replication.protocol.verify.genesis_file import EPOCHS_FILE
 from replication.verify import EpochChain, load_genesis, verify_export
 
@@ -261,19 +262,24 @@ class FixedSource(StatusListSource):
         self.files = files
 
     async def get(self, name: str) -> bytes:
+        if name not in self.files:
+            raise NotFoundError(name)
         return self.files[name]
 
 
-def follow(site: Site) -> str:
+def follow(site: Site, origin: str = "mirror") -> str:
     """Start a sidecar on the gate directory, let it fetch the voter's status list, and return its error, if any."""
     with site.running(is_followed=False) as ledger:
-        mirror = FixedSource(build_status_list_files(ledger))
+        source = FixedSource(build_status_list_files(ledger))
+        source.voter = "" if origin == "mirror" else VOTER
+        for height in range(1, ledger.height + 1) if origin == "node" else ():
+            source.files[f"commit-{height}.json"] = encode(ledger.store.chain.block(height)[1])
         (home := site.root / "sidecar").mkdir(exist_ok=True)
         (home / EPOCHS_FILE).write_bytes(known_epochs(ledger).text)  # Its client learns them too.
     sync = StatusListSync(replace(site.genesis, homes=(str(home),)), site.gate)
     asyncio.run(sync.restore())
     try:
-        asyncio.run(sync.pull(Progress(mirror)))
+        asyncio.run(sync.pull(Progress(source)))
     except VerificationError as error:
         return str(error)
     return ""
@@ -301,19 +307,106 @@ def test_host_keeps_a_hold_that_a_restore_with_an_outdated_gate_has_lost(site: S
     assert Gate(site.genesis, site.gate).check("late").status == "quarantined"
 
 
-@pytest.mark.parametrize("is_away_until_the_release", [False, True])
-def test_host_that_has_missed_a_release_follows_a_restore(site: Site, is_away_until_the_release: bool) -> None:
+ORIGINS = "mirror", "node", "node that has archived its blocks"
+
+
+@pytest.mark.parametrize("origin", ORIGINS)
+@pytest.mark.parametrize("has_overtaken", [False, True])
+def test_host_that_was_away_until_the_review_ended_keeps_a_lost_hold(
+    site: Site, origin: str, has_overtaken: bool
+) -> None:
     with site.running() as ledger:
-        if is_away_until_the_release:
-            ledger.decide("quarantine", "late", by=VOTER)
-    if is_away_until_the_release:
-        site.lose("snapshot")
-    _, result = site.restore("--gate", site.gate)
+        ledger.decide("quarantine", "late", by=VOTER)
+    site.lose("snapshot")
+    with site.running(is_followed=False) as ledger:
+        for agent in "ab" * has_overtaken:
+            ledger.decide("quarantine", agent, by=VOTER)
+    _, result = site.restore("--yes")
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert follow(site, origin).endswith(": quarantine 'late'")
+    assert "rolled back" in Gate(site.genesis, site.gate).check("late").reason
+
+
+@pytest.mark.parametrize(("origin", "is_restore"), [("node", True), *((origin, False) for origin in ORIGINS)])
+def test_host_that_has_missed_a_release_follows_a_repair_that_lost_no_block(
+    site: Site, origin: str, is_restore: bool
+) -> None:
     with site.running(is_followed=False) as ledger:
         ledger.decide("release", "early", by=VOTER)
-        if is_away_until_the_release:
-            ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+        ledger.decide("governance", "anna", by=VOTER, evidence=Phone(site.genesis.cluster, "anna").enrollment)
+        if not is_restore:
+            ledger.decide("governance", "", by=VOTER, evidence=RepairClock())
+            ledger.block()
+    if is_restore:
+        assert site.restore("--yes")[0] == ExitCode.OK
+    assert follow(site, origin) == ""
+
+
+def test_host_that_has_missed_a_release_after_a_loss_names_the_way_out(site: Site) -> None:
+    with site.running() as ledger:
+        ledger.decide("quarantine", "late", by=VOTER)
+    site.lose()
+    site.restore(site.backup, "--gate", site.gate)
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "early", by=VOTER)
+    assert f"delete {site.gate / 'head.json'}" in follow(site, "node")
+    assert "head.json" in Gate(site.genesis, site.gate).check("early").reason
+    (site.gate / "head.json").unlink()
+    assert follow(site, "node") == ""
+    gate = Gate(site.genesis, site.gate)
+    assert (gate.check("early").status, gate.check("late").status) == ("restricted", "quarantined")
+
+
+@pytest.mark.parametrize("needs_approvers", [False, True])
+def test_host_tells_an_operators_lost_review_from_that_of_a_restore(site: Site, needs_approvers: bool) -> None:
+    if needs_approvers:
+        actions = {"terminate": ActionRules(requires={"team": 1})}
+        approval = ApprovalRules(groups={"team": frozenset({"@anna"})}, actions=actions)
+        with site.running() as ledger:
+            ledger.decide(
+                "governance", "", by=VOTER, evidence=UpdateRules(replace(ledger.epoch.rules, approval=approval))
+            )
+    site.restore("--yes", "--output", "first.backup")
+    site.copy()
+    with site.running() as ledger:
+        ledger.decide("restrict", "*", by=VOTER, restriction=Restriction(review=("*",)))
+    site.lose()
+    site.restore(site.backup, "--yes", "--output", "second.backup")
+    assert follow(site, "node").endswith(": restrict '*'")
+    _, result = site.restore("--gate", site.gate, "--output", "third.backup")
+    with site.running(is_followed=False) as ledger:
+        ledger.decide("release", "*", by=VOTER, seen=result["seen"])
+    assert follow(site, "node") == ""
+    assert site.holds() == ["quarantine early", "restrict *"]
+
+
+@pytest.mark.parametrize("remedy", ["restore", "propose"])
+def test_host_refuses_a_restore_that_brings_a_removed_approver_back(site: Site, remedy: str) -> None:
+    with site.running() as ledger:
+        ledger.decide("governance", "anna", by=VOTER, evidence=Phone(site.genesis.cluster, "anna").enrollment)
+    site.copy()
+    with site.running() as ledger:
+        ledger.decide("governance", "anna", by=VOTER, evidence=RemoveApprover("anna"))
+    site.lose()
+    site.restore(site.backup, "--yes")
+    assert follow(site).endswith(": removal of approver 'anna'")
+    if remedy == "restore":
+        assert site.restore("--gate", site.gate, "--output", "second.backup")[0] == ExitCode.OK
+    else:
+        with site.running(is_followed=False) as ledger:
+            ledger.decide("governance", "anna", by=VOTER, evidence=RemoveApprover("anna"))
+    with site.running(is_followed=False) as ledger:
+        assert not ledger.store.state.approvers
+        ledger.decide("governance", "bob", by=VOTER, evidence=Phone(site.genesis.cluster, "bob").enrollment)
     assert follow(site) == ""
+
+
+def test_device_that_is_added_after_a_restore_neither_counts_as_returned_nor_hides_one() -> None:
+    phone, laptop = (EnrolledDevice(real_key(label).public_key, label, ()) for label in ("phone", "laptop"))
+    restored = [Approver("anna", (phone, laptop), 20, 1)]
+    assert returned_approvers([Approver("anna", (phone,), 5, 0)], restored, 10) == set()
+    assert returned_approvers([], restored, 10) == {"anna"}
 
 
 def truncated(site: Site) -> list[object]:

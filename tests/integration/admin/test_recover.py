@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 import shutil
 from collections.abc import Callable
 from contextlib import closing
@@ -299,7 +300,9 @@ def test_recover_with_a_cluster_id_trusts_no_epochs_file_of_a_source() -> None:
 
 
 @pytest.mark.parametrize("replaced", [1, 2])
-def test_recover_refuses_a_source_that_retired_keys_and_one_faulty_voter_could_have_signed(replaced: int) -> None:
+def test_recover_refuses_a_source_that_retired_keys_and_one_faulty_voter_could_have_signed(
+    replaced: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     genuine, fork = ledger("a", "b"), ledger("c")
     for name in genuine.epoch.ids[:replaced]:
         old_key, genuine.keys[name] = genuine.keys[name], real_key(f"new {name}")
@@ -307,6 +310,11 @@ def test_recover_refuses_a_source_that_retired_keys_and_one_faulty_voter_could_h
         genuine.change(Replace(name, voter))
         genuine.keys[name] = real_key(f"new {name}")
     Path("epochs.json").write_bytes(known_epochs(genuine).text)
-    assert recover(backup(fork)) == (ExitCode.OK if replaced == 1 else ExitCode.OPERATOR)
-    assert recover(backup(fork), "--epoch", latest_pin(fork), output="confirmed") == ExitCode.OK
+    for pin in (), ("--epoch", latest_pin(fork)):
+        assert recover(backup(fork), *pin) == (ExitCode.OK if replaced == 1 else ExitCode.OPERATOR)
+    if replaced == 2:
+        consent = re.findall(r"--epoch\s+(\d+:\w+)", capsys.readouterr().err)[-1]
+        assert recover(backup(ledger("d"), "other"), "--epoch", consent) == ExitCode.OPERATOR
+        assert recover(backup(fork), "--epoch", consent) == ExitCode.OK
+    assert Path("out/epochs.json").read_bytes() == Path("epochs.json").read_bytes()
     assert recover(backup(genuine), output="newer") == ExitCode.OK

@@ -186,11 +186,43 @@ def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newes
     site.restore("first.backup")
     site.start_node("node-1")
     site.start_sidecar()
-    wait_for(lambda: "the restore has lost holds" in site.log("sidecar"), "the sidecar's refusal")
+    wait_for(lambda: "the restore has lost decisions" in site.log("sidecar"), "the sidecar's refusal")
     assert "acp node restore" in Gate.from_directory(site.root / "sidecar").check("agent-7").reason
     site.restore("second.backup", "first.backup", "sidecar/gate")
     site.start_node("node-1")
     site.wait_for_status("quarantined")
+
+
+def test_doctor_that_saw_a_practice_restore_stops_nothing_and_a_stopped_voter_has_a_way_back(site: CopiedVoter) -> None:
+    root = site.root
+    for name in "sidecar", "node-1":
+        site.stop(name)
+    genuine = (root / "reader/epochs.json").read_bytes()
+    shutil.move(site.node, root / "production")
+    site.restore("practice.backup")
+    site.start_node("node-1")
+    assert main(["status", "--dir", str(root / "reader")]) == 0
+    site.lose()
+    shutil.move(root / "production", site.node)
+    site.start_node("node-1")
+    site.start_sidecar()
+    assert main(["doctor", "--dir", str(root / "reader")]) != 0
+    site.quarantine("node-1")
+
+    for name in "sidecar", "node-1":
+        site.stop(name)
+    shutil.copy(root / "reader/epochs.json", root / "sidecar")
+    site.start_sidecar()
+    site.assert_stops()
+    assert f"{site.node / 'epochs.json'} with a copy" in site.log("node-1").splitlines()[-1]
+    site.stop("sidecar")
+    for directory in site.node, root / "sidecar":
+        (directory / "epochs.json").write_bytes(genuine)
+    shutil.rmtree(root / "sidecar/gate")
+    site.start_node("node-1")
+    site.start_sidecar()
+    site.approve(site.json("propose", "terminate", "agent-7", *site.first)["id"], "node-1")
+    site.wait_for_status("terminated")
 
 
 @pytest.mark.slow

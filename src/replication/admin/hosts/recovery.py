@@ -23,7 +23,7 @@ from typing import Final
 
 from msgspec import structs
 
-from replication._util.codec import encode_pretty
+from replication._util.codec import digest_of, encode_pretty
 from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
 from replication._util.limits import MAX_GENESIS_BYTES
 from replication.admin.errors import RecoveryError
@@ -127,8 +127,8 @@ def prepare_recovery(
         known: The genesis file of the old cluster, with the epochs that are already known.
         output: The directory to create. It may exist if it is empty or has the same recovery file.
         rules: The voting rules that replace those of the old cluster, or None.
-        pin: An epoch as NUMBER:DIGEST that the sources must prove. Without it, sources that retired keys could have
-            forged are refused.
+        pin: An epoch as NUMBER:DIGEST that the sources must prove, which stands in for stored epochs. Sources that
+            retired keys could have forged are accepted only with the value that their refusal prints.
 
     Raises:
         OperatorError: A source is unusable or forged, two sources conflict, or the output cannot be written.
@@ -165,7 +165,9 @@ def _prepare(
             log = max(log, sources[-1].header, key=lambda header: header.height)
     sources.sort(key=lambda source: source.rank, reverse=True)
     epochs = merge_epochs(sources, paths, genesis)
-    if pin and pin not in epochs.pins:
+    # A pin that was saved long ago says nothing about these sources, so overriding a doubt takes their own digest.
+    consent = f"{epochs.latest.number}:{digest_of((epochs.pins[-1], log.hash, sources[0].header.hash))}"
+    if pin and pin not in (*epochs.pins, consent):
         raise RecoveryError(f"The sources do not lead to --epoch {pin:.100}. They are outdated or forged. Add another.")
     _check_sources(sources, epochs)
     # The known epochs only expose forgeries. Sources from before the last of them may be all that has survived.
@@ -173,10 +175,10 @@ def _prepare(
         known.learn(epochs)
     for last in log, sources[0].header:
         require_proven(last, known, "Omit that source, or add a newer one.")
-        if not pin and (doubt := _doubt(last, known)):
+        if pin != consent and (doubt := _doubt(last, known, pin)):
             raise RecoveryError(
                 f"{doubt} Nothing was changed. The sources lead to epoch {epochs.latest.number}, with the voters "
-                f"{', '.join(epochs.latest.ids)}. If you trust them all the same, add: --epoch {epochs.pins[-1]}"
+                f"{', '.join(epochs.latest.ids)}. If you trust them all the same, add: --epoch {consent}"
             )
     recovery = Recovery(_predecessor(sources[0], log), rules or epochs.latest.rules)
     text = encode_pretty(recovery)
@@ -186,6 +188,7 @@ def _prepare(
             f"{MAX_RECOVERY_BYTES}. Found an ordinary cluster, and propose the holds before you start the agents."
         )
     write_file(draft / OLD_GENESIS_FILE, genesis.raw, RecoveryError)
+    write_file(draft / EPOCHS_FILE, known.text, RecoveryError)
     write_file(draft / RECOVERY_FILE, text, RecoveryError)
     return PreparedRecovery(recovery, sources)
 
@@ -296,9 +299,9 @@ def require_proven(last: Header, known: EpochChain, advice: str) -> None:
         ) from error
 
 
-def _doubt(last: Header, known: EpochChain) -> str:
+def _doubt(last: Header, known: EpochChain, pin: str) -> str:
     """Return how retired keys could have forged a source that ends with `last`, and the remedy, or an empty string."""
-    if known.genesis.epoch.n == 1 and not has_stored_epochs(known.genesis):
+    if known.genesis.epoch.n == 1 and not pin and not has_stored_epochs(known.genesis):
         return (
             "The cluster was founded with one voter, whose key alone could have forged the sources. Put a trusted "
             f"host's {EPOCHS_FILE} beside the file that you pass as --genesis."

@@ -94,7 +94,10 @@ def ahead_error(seconds: float) -> StatusListUnusableError:
 def rollback_error(kept: StatusListReport) -> StatusListUnusableError:
     """Return the error of a host that has seen a rollback. Its first sentence is followed by the fix."""
     if kept.epoch.n == 1:
-        fix = "Stop the node, and run `acp node restore BACKUP --gate DIR` with a copy of this host's status list"
+        fix = (
+            "Stop the node, and run `acp node restore BACKUP --gate DIR` with a copy of this host's status list. If "
+            "the sidecar's log then names only decisions that were undone on purpose, delete that list's head.json"
+        )
     else:
         fix = "Propose the lost holds again, and then run `acp admin repair-clock`"
     return StatusListUnusableError(

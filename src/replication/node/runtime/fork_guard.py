@@ -83,14 +83,17 @@ class ForkGuard:
         return self._own
 
     def _give_way(self, other: EpochChain) -> None:
+        epochs_file = self._node_dir.path / EPOCHS_FILE
         with suppress(OperatorError, OSError):  # The node must stop in any case.
-            write_file(self._node_dir.path / EPOCHS_FILE, other.text)
+            write_file(epochs_file, other.text)
         fix = "start the node again" if other.latest.n > 1 else "restore a newer backup"
         self._driver.fail(
             StoreDamagedError(
                 f"{self._driver.core.voter} runs from an outdated backup or snapshot, because another host has proved "
                 f"that the cluster had reached epoch {other.latest.number}. Move {self._node_dir.data} elsewhere, and "
-                f"{fix}. If that is impossible, create a successor with acp admin recover."
+                f"{fix}. If that is impossible, create a successor with acp admin recover. But if that host has only "
+                "followed a practice restore, keep the data. Stop that host's services, empty its status list, and "
+                f"replace its {EPOCHS_FILE} and {epochs_file} with a copy from before the practice."
             )
         )
 
