@@ -18,7 +18,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.protocol.newer_protocol import activate_next_version, with_unknown_field
 
 from replication._util.codec import decode
-from replication._util.limits import DAY_MS, format_proposal_id
+from replication._util.limits import DAY_MS, PROTOCOL_VERSION, format_proposal_id
 from replication.api import convert
 from replication.api.messages.audit import EntryInfo, EntryPage
 from replication.api.messages.voting import ProposalInfo
@@ -144,7 +144,7 @@ def test_archives_serve_a_late_vote_that_is_in_a_later_archive_than_its_tally(tm
 
 
 def test_archive_readers_ask_for_an_upgrade_only_for_the_archives_of_a_newer_protocol(tmp_path: Path) -> None:
-    history = History(builder := late_ledger(), tmp_path)
+    history = History(builder := late_ledger(version=PROTOCOL_VERSION), tmp_path)
     builder.decide(reject=True)
     history.archive()
     activate_next_version(builder)

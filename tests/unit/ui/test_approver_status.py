@@ -12,6 +12,7 @@ from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.unit.admin.test_doctor import NODES, observations, only_finding, status, statuses_with
 from tests.unit.ui.test_notification_messages import OPEN
 
+from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.doctor.checks import diagnose
 from replication.api.client import AsyncClient
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo, FollowedGroup, PinnedKey
@@ -119,4 +120,5 @@ def test_approver_status_after_a_veto_asks_for_no_more_approvals() -> None:
 
 def test_doctor_warns_if_approver_group_does_not_exist() -> None:
     statuses = statuses_with("node-2", approver_policy=ApproverPolicy(FollowedGroup("oncal", 2, 2)))
-    assert "does not exist" in only_finding(observations(statuses, approvers=[], rules=ClusterRules()))[2]
+    rules = ClusterRules(protocol_version=PROTOCOL_VERSION)
+    assert "does not exist" in only_finding(observations(statuses, approvers=[], rules=rules))[2]

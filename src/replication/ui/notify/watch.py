@@ -21,6 +21,7 @@ from typing import Final
 from msgspec import Struct
 
 from replication._util.limits import DAY_MS
+from replication._util.tasks import wait_at_most
 from replication.admin.doctor.checks import THIS_CLIENT, Availability, DoctorFinding, Observations, Severity
 from replication.admin.doctor.examination import SURVEY_SECONDS, collect_observations, examine_nodes
 from replication.admin.doctor.outcomes import unusable_status_list
@@ -131,8 +132,8 @@ class Watch:
         sync = self._sync = self._sync or StatusListSync(genesis_of(config))
 
         async def pull(node: str) -> None:
-            with suppress(ReplicationError, TimeoutError):  # The examination reports these.
-                await asyncio.wait_for(sync.pull(Progress(NodeSource(client, node))), REQUEST_SECONDS)
+            with suppress(ReplicationError):  # The examination reports errors and timeouts.
+                await wait_at_most(REQUEST_SECONDS, sync.pull(Progress(NodeSource(client, node))))
 
         async with AsyncClient(config, rounds=1) as client:
             await asyncio.gather(*map(pull, observed.statuses))

@@ -310,10 +310,10 @@ def test_one_voter_that_names_another_epoch_causes_no_further_round(monkeypatch:
 def test_unproposed_review_gets_new_verdicts_only_if_the_quorum_has_risen(
     proposal_id: str, later_quorum: int, expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    voters = SimpleNamespace(n=1, quorum=1)
+    voters = SimpleNamespace(n=1, verdict_quorum=1)
 
     async def learn_epoch(_seconds: float) -> None:
-        voters.n = voters.quorum = later_quorum
+        voters.n = voters.verdict_quorum = later_quorum
 
     cluster = Cluster()
     monkeypatch.setattr(cluster.gate, "voters", lambda: voters)
