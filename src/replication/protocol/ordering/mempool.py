@@ -267,7 +267,11 @@ class Mempool:
         self.wake()
 
     def new_view(self, now_ms: int) -> list[Command]:
-        """Reset the delivery state for a new coordinator, and return the local commands to send to it."""
+        """Reset the delivery state for a new coordinator, and return the local commands to send to it.
+
+        Another node's REJOIN is dropped. Its author sends it again, unless it has its registered disk back (§9).
+        """
+        self.discard([digest for digest, entry in self._pending.items() if entry.command.is_rejoin and not entry.own])
         own = []
         for entry in self._pending.values():
             entry.broadcast_ms = None

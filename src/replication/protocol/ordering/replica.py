@@ -796,6 +796,7 @@ class Replica(Generic[E_]):
         """Check the effects of a proposed block, unless it is re-proposed from an earlier view."""
         if not validation.is_reproposal(block, self._view.floor):
             validation.check_content(sender, block, execution, self.head, self.view)
+            validation.check_keeps_disk(sender, block, execution, self.voter)
 
     def _checked_execution(self, sender: str, block: Block) -> E_:
         """Execute an uncommitted block, and check the result against its header."""

@@ -136,6 +136,14 @@ def check_content(sender: str, block: Block, execution: ExecutedBlock, head: Hea
         )
 
 
+def check_keeps_disk(sender: str, block: Block, execution: ExecutedBlock, voter: str) -> None:
+    """Check that a new block does not replace the registered disk of `voter`, which is about to sign it."""
+    # §9: the voter may sign, so the request came from a disk that it no longer runs on. If the quorum needs this voter,
+    # no quorum would be left to register its disk again.
+    if any(command.is_rejoin and command.author == voter for command in execution.effective):
+        raise BlockRefusedError(f"block {block.height} from {sender} registers a disk that {voter} no longer uses")
+
+
 def is_reproposal(block: Block, floor: Floor | None) -> bool:
     """Return whether `block` was locked in an earlier view and must be proposed again in this view."""
     return floor is not None and floor.height == block.height - 1 and floor.block == block.hash
