@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import codecs
+import json
 import os
 import shutil
 from collections.abc import Callable
@@ -231,6 +232,12 @@ def test_two_clusters_share_a_directory_of_genesis_files(genuine: LedgerBuilder,
     assert Gate(staging, tmp_path / "staging").check("agent-8").allowed
     assert Gate(prod, tmp_path / "prod").check("agent-8").allowed
     assert not genesis_file.has_stored_epochs(staging)
+
+
+def test_indented_epochs_file_gives_the_same_epochs(genuine: LedgerBuilder, home: Path) -> None:
+    file = home / "epochs.json"
+    file.write_text(json.dumps(json.loads(file.read_text()), indent=4), encoding="utf-8-sig", newline="\r\n")
+    assert genesis_file.known_epochs(load_genesis(home / "genesis.json")).pins == known_epochs(genuine).pins
 
 
 @pytest.mark.parametrize("damage", ["cut", "forged"])

@@ -282,7 +282,9 @@ def test_backup_command_reports_whether_backup_can_replace_host(
     write_private(tmp_path / "passphrase", PASSPHRASE.encode() + b"\n")
     given = ["--passphrase-file", str(tmp_path / "passphrase")]
     assert main(["node", "backup", str(tmp_path / "b"), *node_dir, *given]) == 0
-    assert "To replace a lost host" in capsys.readouterr().err
+    advice = capsys.readouterr().err
+    assert "To replace a lost host" in advice
+    assert "has 2 voters, the others are too few to readmit" in advice
     assert main(["node", "restore", str(tmp_path / "b"), "--node-dir", str(tmp_path / "new"), *given]) == 0
     assert "tls/ date from 20" in capsys.readouterr().err
 

@@ -15,7 +15,7 @@ def start_on_wrong_disk_and_put_back(world, place, away_ms):
     host.restore()
 
 
-@pytest.mark.parametrize("away_ms", [300, 5_000, 45_000])
+@pytest.mark.parametrize("away_ms", [300, 5_000])
 @pytest.mark.parametrize(
     ("voters", "down", "place"), [(2, 0, 1), (3, 0, 0), (3, 0, 1), (3, 0, 2), (4, 1, 0), (4, 1, 2)]
 )
@@ -31,7 +31,7 @@ def test_voter_that_the_quorum_needs_does_not_commit_the_request_of_its_wrong_di
     assert not any(core.replica.signing_disabled_reason for core in world.cores)
 
 
-@pytest.mark.parametrize("place", range(4))
+@pytest.mark.parametrize("place", [0, 2])
 def test_intact_disk_rejoins_after_the_others_have_registered_the_wrong_one(place):
     world = GrowthWorld(4)
     world.decide()

@@ -338,6 +338,8 @@ def test_approved_voter_that_never_joins_does_not_raise_quorum(growing: GrowingC
     growing.cluster.kill("node-4")
     growing.decide("agent-1", "node-1")
     assert "has not joined yet" in growing.cluster.acp("doctor").out
+    refusal = growing.cluster.acp("admin", "voters", "replace", "node-5", "--address", "127.0.0.1:1").err
+    assert "token node node-5 --replace" in " ".join(refusal.split())
     assert growing.change("remove", "node-5") == 2
     growing.cluster.start_node("node-5")
     growing.decide("agent-2", "node-1")
@@ -357,7 +359,8 @@ def test_command_that_waits_at_a_voter_succeeds_when_that_voter_is_removed(
 ) -> None:
     cluster = make_cluster()
     if command.startswith("vote"):
-        assert cluster.acp("admin", "voters", "remove", "node-4", "--node", "node-4").code == ExitCode.OK
+        proposed = cluster.acp("admin", "voters", "remove", "node-4", "--node", "node-4")
+        assert (proposed.code, "Three voters tolerate no fault" in proposed.err) == (ExitCode.OK, True)
     options = "--wait", "--node", "node-4", "--dir", str(cluster.directory)
     log = cluster.directory / "waiting.log"
     waiting = acp_processes.start(*command.split(), *options, log=log)

@@ -158,7 +158,9 @@ def test_repeated_restore_with_a_clock_that_is_behind_is_stopped_and_the_first_c
     site.wait_for_status("terminated")
 
 
-def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newest_list(site: CopiedVoter) -> None:
+def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newest_list(
+    site: CopiedVoter, capsys
+) -> None:
     site.quarantine("node-1")
     config = ClientConfig.from_directory(site.root / "reader")
     watch = Watch(config)
@@ -188,6 +190,9 @@ def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newes
     site.start_sidecar()
     wait_for(lambda: "the restore has lost decisions" in site.log("sidecar"), "the sidecar's refusal")
     assert "acp node restore" in Gate.from_directory(site.root / "sidecar").check("agent-7").reason
+    capsys.readouterr()
+    assert main(["doctor", "--dir", str(site.root / "sidecar"), "--json"]) != 0
+    assert "has lost decisions" in capsys.readouterr().out
     site.restore("second.backup", "first.backup", "sidecar/gate")
     site.start_node("node-1")
     site.wait_for_status("quarantined")

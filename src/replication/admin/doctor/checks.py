@@ -39,7 +39,7 @@ from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.crypto.pki import expiry, lifetime, verified_path
 from replication.protocol.errors import OUTDATED_DISK, UNREGISTERED_DISK
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.growth import join_obstacle
+from replication.protocol.schema.growth import join_again_advice, join_obstacle
 from replication.protocol.schema.voting_rules import ClusterRules
 
 T = TypeVar("T")
@@ -280,6 +280,8 @@ def _check_single_parties(observed: Observations, cluster: ClusterStatus) -> Ite
             if cluster.n == 1
             else "one console can supply all approvals of a call, and one voter can mislead the approvers"
         )
+        if cluster.commit_quorum == cluster.n > 1:
+            risk += ". One crash stops the cluster, and one lost disk stops it for good"
         yield note(
             f"a cluster of {pluralize(cluster.n, 'voter')} tolerates no fault: {risk}",
             "To tolerate one fault, grow to four voters, as operate/one-voter.md describes.",
@@ -673,8 +675,9 @@ def _check_membership(observed: Observations, overview: ClusterOverview) -> Iter
             pending.id,
             f"the voter was approved but has not joined yet{reason and ': '}{reason}",
             (
-                "The voter joins automatically once its node runs, has caught up and waits for nothing else. To cancel "
-                f"the addition, run: acp admin voters remove {pending.id}"
+                f"The voter joins automatically once its node has caught up, and the others reach it at "
+                f"{pending.address}. To cancel the addition, run acp admin voters remove {pending.id}. If the address "
+                f"is wrong, {join_again_advice(pending.id)}"
             ),
             kind="pending-voter",
         )

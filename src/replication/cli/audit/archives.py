@@ -43,7 +43,7 @@ def describe_trust(known: EpochChain) -> str:
     epoch = known.latest
     names = ", ".join(epoch.ids)
     voters = f"{names} is the only voter, so its key alone can sign any proof" if epoch.n == 1 else f"{names} vote"
-    return f"Trusted epoch {epoch.number}, the newest known here, in which {voters}."
+    return f"Trusted epoch {epoch.number}, the newest that this host knew beforehand, in which {voters}."
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 
@@ -18,7 +18,7 @@ from replication._util.codec import encode
 from replication.api.client import Client
 from replication.cli.common.completion import voter_ids
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds
-from replication.cli.common.output import CommandResult, table
+from replication.cli.common.output import CommandResult, note, table
 from replication.cli.common.views import describe_update, epochs_for
 from replication.cli.decisions.propose import proposal_result, submit_proposal
 from replication.consensus.approval import GOVERNANCE
@@ -26,6 +26,9 @@ from replication.consensus.model import ProposalStatus
 from replication.errors import CallerError
 from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import Approvable, Remove, Replace, Voter
+from replication.protocol.schema.growth import join_again_advice
+
+FEWEST_TOLERANT_VOTERS: Final = 4
 
 VoterArgument = Annotated[
     str, typer.Argument(metavar="ID", help="ID of the voter or executor.", autocompletion=voter_ids)
@@ -68,6 +71,9 @@ def remove(
     Examples:
         acp admin voters remove node-4
     """
+    epoch = client.epoch()
+    if voter_id in epoch and epoch.n == FEWEST_TOLERANT_VOTERS:
+        note("warning: Three voters tolerate no fault. One crash stops them, and one lost disk stops them for good.")
     return propose_change(client, voter_id, Remove(voter_id), window, wait)
 
 
@@ -141,6 +147,8 @@ def propose_change(
 def _get_voter(client: Client, voter_id: str) -> Voter:
     epoch = client.epoch()
     voter = epoch.get(voter_id)
+    if epoch.pending_voter(voter_id) is not None:
+        raise CallerError(f"{voter_id} has not joined yet. To change its address, {join_again_advice(voter_id)}")
     if voter is None:
         raise CallerError(f"{voter_id!r:.80} is not a voter. Specify one of: {', '.join(epoch.ids)}.")
     return voter

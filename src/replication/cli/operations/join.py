@@ -36,7 +36,7 @@ from replication.cli.common.signals import until_stopped
 from replication.errors import CallerError, ReplicationError
 from replication.policy.source_files import SourceFiles
 from replication.protocol.crypto.roles import SIGNING_ROLES, Role
-from replication.protocol.schema.growth import join_obstacle
+from replication.protocol.schema.growth import join_again_advice, join_obstacle
 from replication.ui.text.describe import fingerprint
 from replication.ui.text.recovery import describe_succession
 
@@ -196,7 +196,8 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
     messages = [f"{verb} {result.epochs.genesis.name} as {holder}.", f"Cluster ID: {identity.cluster}"]
     if result.is_new:
         messages += _comparisons(result)
-    if identity.role is Role.NODE and identity.name not in result.epochs.latest:
+    is_voter = identity.name in result.epochs.latest
+    if identity.role is Role.NODE and not is_voter:
         messages.append(_describe_wait(options.directory, result))
     if result.has_unused_token:
         messages.append(
@@ -204,9 +205,10 @@ def join_result(options: JoinOptions, result: JoinResult, next_step: str) -> Com
             "example from a new issuer, repeat the command with --rejoin."
         )
     if previous := joining.moved_from(options, identity):
+        fix = f"run: acp admin voters replace {identity.name} --address {options.address}"
         messages.append(
             f"warning: {identity.name} joined with the address {previous}, and --address does not change it. Unless "
-            f"the voters have approved it, run: acp admin voters replace {identity.name} --address {options.address}"
+            f"the voters have approved it, {fix if is_voter else join_again_advice(identity.name)}"
         )
     document = {
         "directory": options.directory,
@@ -231,9 +233,10 @@ def _describe_wait(directory: Path, result: JoinResult) -> str:
             reason = client.status(timeout_seconds=2).signing_disabled_reason
     if reason:
         return f"{name} cannot become a voter yet: {reason}."
+    again = "" if result.is_new else f" If it was rejected or removed, {join_again_advice(name)}"
     return (
         f"Once approved, {name} becomes a voter when its node has caught up. A fourth, seventh or tenth voter also "
-        "waits until it reaches every voter. To see what it waits for, repeat this command or run acp doctor."
+        f"waits until it reaches every voter. To see what it waits for, repeat this command or run acp doctor.{again}"
     )
 
 

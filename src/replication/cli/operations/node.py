@@ -38,6 +38,7 @@ from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.protocol.schema.status_list import PendingAction, key_of
+from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.ui.text.recovery import release_command
 
 NodeDirOption = Annotated[
@@ -181,8 +182,17 @@ def backup(
     )
     return CommandResult(
         {"file": file, "height": height, "data_only": data_only, "archives": copies},
-        messages=(f"Saved {contents} to {file}.", *copied, advice),
+        messages=(f"Saved {contents} to {file}.", *copied, advice, *_warn_of_no_readmission(node_dir)),
     )
+
+
+def _warn_of_no_readmission(node_dir: Path) -> Iterator[str]:
+    epoch = known_epochs(load_genesis(NodeDirectory(node_dir).genesis)).latest
+    if epoch.quorum == epoch.n > 1:
+        yield (
+            f"warning: While the cluster has {epoch.n} voters, the others are too few to readmit a restored node. "
+            "After a lost disk, it then needs a successor from acp admin recover."
+        )
 
 
 def _run_schedule(
@@ -283,7 +293,10 @@ def restore(
         restored = backup_restore.restore(file, node_dir, passphrase, complete)
     height = restored.height
     repair_fields: dict[str, object] = {}
-    readmission = ["The node signs nothing until a commit quorum of the other voters has readmitted it."]
+    readmission = [
+        "The node signs nothing until a commit quorum of the other voters has readmitted it.",
+        *_warn_of_no_readmission(node_dir),
+    ]
     for voter, repair in repairs:
         backups.back_up(node_dir, new_backup, passphrase())
         height = voter.log.header.height

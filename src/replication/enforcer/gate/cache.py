@@ -102,7 +102,8 @@ def rollback_error(kept: StatusListReport) -> StatusListUnusableError:
         fix = "Propose the lost holds again, and then run `acp admin repair-clock`"
     return StatusListUnusableError(
         "rollback",
-        f"the cluster was rolled back, as by a disk snapshot, and has lost decisions up to block {kept.height}. {fix}",
+        "the cluster was rolled back, as by a disk snapshot or an incomplete restore, and has lost decisions up to "
+        f"block {kept.height}. {fix}",
     )
 
 

@@ -13,6 +13,11 @@ from replication.consensus.rules import max_byzantine_faults
 from replication.protocol.schema.epochs import Epoch
 
 
+def join_again_advice(name: str) -> str:
+    """Return how a node that is not a voter yet gets another address or a new proposal. No change does that in place."""
+    return f"run acp join in an empty directory, with a token from: acp admin issuer token node {name} --replace"
+
+
 def join_raises_faults(epoch: Epoch) -> bool:
     """Return whether the cluster tolerates one more faulty voter after the next join."""
     return max_byzantine_faults(epoch.n + 1) > epoch.max_faulty
