@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import shutil
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -15,7 +16,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
-from tests.support.admin.issuer import SECONDS, IssuedCluster, free_address, is_listening, wait_for
+from tests.support.admin.issuer import SECONDS, IssuedCluster, free_address, is_listening, issued_cluster, wait_for
 from tests.support.ui.phone import Phone
 from tests.support.ui.served_console import Visitor
 from tests.support.ui.webhooks import Webhook, webhook
@@ -264,3 +265,21 @@ def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_grow
         assert early in streamed.stdout
         assert "entries_archived" not in streamed.stdout
         assert "lacks" not in cluster.run("audit", "report", *viewer).stderr
+
+
+@pytest.mark.slow
+def test_pending_voter_with_a_wrong_address_joins_by_the_printed_advice(tmp_path: Path) -> None:
+    with issued_cluster(tmp_path, voters=1) as cluster:
+        cluster.approve(cluster.join("node", "node-2")["proposal_id"], "node-1")
+        del cluster.addresses["node-2"]
+        repeated = cluster.run("join", "--dir", tmp_path / "node-2", *cluster.node_options("node-2"))
+        assert "does not change it. Unless the voters have approved it, run acp join in an empty" in repeated.stderr
+        shutil.rmtree(tmp_path / "node-2")
+        token = cluster.token("node", "node-2", "--replace")
+        again = cluster.start("join", "join", token, "--dir", tmp_path / "node-2", *cluster.node_options("node-2"))
+        wait_for(lambda: "prop-0002" in cluster.log("join"), "the proposal to remove the old key")
+        cluster.approve("prop-0002", "node-1")
+        assert again.wait(SECONDS) == 0
+        cluster.approve("prop-0003", "node-1")
+        cluster.start_node("node-2")
+        cluster.wait_until_ready("node-2")

@@ -14,7 +14,7 @@ from replication.protocol.schema.epochs import Epoch
 
 
 def join_again_advice(name: str) -> str:
-    """Return how a node that is not a voter yet gets another address or a new proposal. No change does that in place."""
+    """Return how a node that is not a voter yet gets another address or a new proposal."""
     return f"run acp join in an empty directory, with a token from: acp admin issuer token node {name} --replace"
 
 
