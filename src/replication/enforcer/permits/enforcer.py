@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -33,12 +34,14 @@ from replication.enforcer.permits.approvals import Approvals
 from replication.enforcer.permits.feed import PendingCallFeed
 from replication.enforcer.permits.pending import PendingCalls
 from replication.enforcer.permits.refusals import failing_closed
-from replication.enforcer.permits.requester import PermitRequester
+from replication.enforcer.permits.requester import EPOCH_PAUSES, PermitRequester
 from replication.enforcer.permits.store import STORE_FILE, CallState, CallStore
 from replication.enforcer.permits.tracker import CallTracker
 from replication.enforcer.permits.transport import PermitTransport
+from replication.errors import PermitUnavailableError, ReplicationError
 from replication.protocol.crypto.pki import identity_from_certificate
 from replication.protocol.schema.tool_calls.permits import Permit
+from replication.protocol.verify.genesis_file import known_epochs
 
 
 class PermitEnforcer:
@@ -99,6 +102,24 @@ class PermitEnforcer:
         """
         deadline = asyncio.get_running_loop().time() + wait_seconds
         is_waiting = deadline > asyncio.get_running_loop().time()
+        # A host can learn of a restore or a clock repair just before the next status list arrives. The gate is closed
+        # in between, which must not end a call that is willing to wait.
+        for pause in EPOCH_PAUSES if is_waiting else ():
+            repaired = 0
+            with suppress(ReplicationError):
+                repaired = self.gate.voters().repaired
+            try:
+                return await self._admit(call, deadline, on_pending, is_waiting=True)
+            except PermitUnavailableError:
+                with failing_closed(call):
+                    if known_epochs(self.gate.genesis).latest.repaired <= repaired:
+                        raise
+            await asyncio.sleep(pause)
+        return await self._admit(call, deadline, on_pending, is_waiting=is_waiting)
+
+    async def _admit(
+        self, call: ToolCall, deadline: float, on_pending: Callable[[], None], *, is_waiting: bool
+    ) -> Permit:
         with failing_closed(call):
             while True:  # A call starts over after a new hold, or when its record in the store has changed.
                 stored = await self.pending.find(call)
