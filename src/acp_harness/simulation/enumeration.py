@@ -3,7 +3,8 @@
 `message_generator` derives the cases from the type definitions, so new message types are covered automatically. With
 one Byzantine voter of four, each run checks these properties:
 
-* The cluster makes at least half as many decisions as it does with a silent voter.
+* The cluster makes at least half as many decisions as it does with a silent voter, apart from the one timeout that
+  the attacker's turn as coordinator may cost.
 * Honest voters do not crash or reject each other's blocks.
 * The cluster is healthy after the attack and after a restart.
 * No message costs more signature checks than `MESSAGES` allows, and a message with an invalid signature is cheap.
@@ -71,6 +72,7 @@ from replication.protocol.ordering.messages import (
     read_message,
     sender_statement,
 )
+from replication.protocol.ordering.pacemaker import ReplicaSettings
 from replication.protocol.schema.ballots import SignedBallot, SignedBatch
 from replication.protocol.schema.blocks import Block, Commit
 from replication.protocol.schema.commands import Rejoin
@@ -978,7 +980,10 @@ def run_once(plan: AttackPlan, cases: Sequence[Case]) -> tuple[AttackResult, lis
         problems.append(f"the audit log grew by {more_bytes} extra bytes, which exceeds the attacker's quota")
     if result.kept_bytes - silent.kept_bytes > MAX_MEMORY_PER_BYTE * result.sent_bytes + SPARE_BYTES:
         problems.append(f"a voter uses {result.kept_bytes} bytes of memory after receiving {result.sent_bytes} bytes")
-    for when, decided, decided_in_baseline in zip(PHASES, result.decided, silent.decided, strict=True):
+    # A silent voter loses its turn as coordinator at once, whereas one that talks keeps it for a timeout.
+    turn_ms = ReplicaSettings().idle_timeout_ms if plan.pauses_coordinator else 0
+    expected = silent.decided[0] * (plan.attack_ms - turn_ms) // plan.attack_ms, *silent.decided[1:]
+    for when, decided, decided_in_baseline in zip(PHASES, result.decided, expected, strict=True):
         if 2 * decided < decided_in_baseline and not result.violations:
             problems.append(f"{decided} decisions {when}, compared with {decided_in_baseline} in the baseline")
     return result, problems
