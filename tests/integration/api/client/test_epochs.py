@@ -229,11 +229,16 @@ def test_sync_that_cannot_store_warns_once_and_changes_nothing(
     def fail(path: Path) -> None:
         raise OperatorError(f"Cannot write {path}")
 
+    def found_new_cluster() -> None:
+        genesis = Recorder().genesis
+        file.with_name("genesis.json").write_bytes(genesis.raw)
+        file.write_bytes(EpochChain(genesis).text)
+
     file = fake.directory / EPOCHS_FILE
     known = load(fake)
     known.chain.learn(remove(fake, "node-1", "node-2"))
     obstacles: dict[str, Callable[[], object]] = {
-        "new cluster": lambda: file.with_name("genesis.json").write_bytes(Recorder().genesis.raw),
+        "new cluster": found_new_cluster,
         "deleted": lambda: shutil.rmtree(fake.directory),
         "conflicting history": lambda: file.write_bytes(remove(fake, "node-3").text),
         "damaged file": lambda: file.write_bytes(b"{"),
