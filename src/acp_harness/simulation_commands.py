@@ -157,9 +157,9 @@ def enumerate_cases(
     """Simulate a Byzantine voter that sends every variation of every message type.
 
     Each group of cases covers one message or command type, with every field changed in every way that its type allows.
-    The four-voter cluster must make at least half as many decisions as it does with a silent voter, and must be healthy
-    after the attack and after a restart. The exit code is 1 if a group fails. Pass the reported case as CASE to repeat
-    it.
+    Apart from one timeout, the four-voter cluster must make at least half as many decisions as it does with a silent
+    voter. It must be healthy after the attack and after a restart. The exit code is 1 if a group fails. Pass the
+    reported case as CASE to repeat it.
 
     Examples:
         acp-harness enumerate --workers 4

@@ -27,6 +27,7 @@ def test_voter_that_the_quorum_needs_does_not_commit_the_request_of_its_wrong_di
     start_on_wrong_disk_and_put_back(world, place, away_ms)
     world.pass_ms(10_000)
     world.decide()
+    assert max(core.replica.view for core in world.cores) <= 1
     assert world.checkers.epoch.number == 0
     assert not any(core.replica.signing_disabled_reason for core in world.cores)
 
