@@ -23,7 +23,7 @@ PROSE = frozenset({"and", "command", "in", "is", "or", "with", "wrote"})
 
 FOREIGN_OPTIONS = frozenset({
     *("--cascade", "--force-replace"),  # Helm
-    *("--init", "--no-healthcheck", "--rm"),  # Docker
+    *("--init", "--mount", "--no-healthcheck", "--rm"),  # Docker
     *("--force-reinstall", "--no-deps", "--pdb"),  # pip and pytest
     *("--create", "--lines", "--no-pager", "--pty", "--quiet", "--unit"),  # systemd and runuser
     *("--lock", "--no-restart"),  # install.sh

@@ -302,9 +302,8 @@ def test_sync_rejects_status_list_signed_by_retired_keys(host: Host, knows_by: s
 
 
 def test_sync_with_an_emptied_cache_still_rejects_retired_keys(
-    host: Host, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+    host: Host, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
     home = tmp_path_factory.mktemp("home")
     (home / "genesis.json").write_bytes(host.builder.genesis.raw)
     host.builder.genesis = dataclasses.replace(host.builder.genesis, homes=(str(home),))
