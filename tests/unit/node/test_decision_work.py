@@ -102,7 +102,7 @@ def test_decision_does_the_expected_work(
         sys.setprofile(None)
     assert [len(core.application.state.block.effects.decided) for core in world.cores] == [decisions] * 4
     assert Work(*(counts[name] for name in Work._fields)) == expected
-    # Python 3.11 makes the most calls, because later versions inline comprehensions. The bounds are just above its counts.
+    # Python 3.11 makes the most calls, because later versions inline comprehensions. The bounds are just above that.
     assert counts["calls"] <= max_calls
 
 
