@@ -360,7 +360,7 @@ def test_command_that_waits_at_a_voter_succeeds_when_that_voter_is_removed(
     cluster = make_cluster()
     if command.startswith("vote"):
         proposed = cluster.acp("admin", "voters", "remove", "node-4", "--node", "node-4")
-        assert (proposed.code, "Three voters tolerate no fault" in proposed.err) == (ExitCode.OK, True)
+        assert (proposed.code, "tolerate no faulty voter" in proposed.err) == (ExitCode.OK, True)
     options = "--wait", "--node", "node-4", "--dir", str(cluster.directory)
     log = cluster.directory / "waiting.log"
     waiting = acp_processes.start(*command.split(), *options, log=log)

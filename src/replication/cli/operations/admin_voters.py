@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from typing import Annotated, Final
+from typing import Annotated
 
 import typer
 
@@ -27,8 +27,6 @@ from replication.errors import CallerError
 from replication.protocol.schema.approvers import EnrollApprover, RemoveApprover
 from replication.protocol.schema.epochs import Approvable, Remove, Replace, Voter
 from replication.protocol.schema.growth import join_again_advice
-
-FEWEST_TOLERANT_VOTERS: Final = 4
 
 VoterArgument = Annotated[
     str, typer.Argument(metavar="ID", help="ID of the voter or executor.", autocompletion=voter_ids)
@@ -72,8 +70,11 @@ def remove(
         acp admin voters remove node-4
     """
     epoch = client.epoch()
-    if voter_id in epoch and epoch.n == FEWEST_TOLERANT_VOTERS:
-        note("warning: Three voters tolerate no fault. One crash stops them, and one lost disk stops them for good.")
+    if voter_id in epoch and epoch.n - 1 in (2, 3):
+        note(
+            "warning: Two or three voters tolerate no faulty voter. Under protocol version 4, one crash stops them, "
+            "and one lost disk stops them for good."
+        )
     return propose_change(client, voter_id, Remove(voter_id), window, wait)
 
 
@@ -148,7 +149,7 @@ def _get_voter(client: Client, voter_id: str) -> Voter:
     epoch = client.epoch()
     voter = epoch.get(voter_id)
     if epoch.pending_voter(voter_id) is not None:
-        raise CallerError(f"{voter_id} has not joined yet. To change its address, {join_again_advice(voter_id)}")
+        raise CallerError(f"{voter_id} has not joined yet. If its address is wrong, {join_again_advice(voter_id)}")
     if voter is None:
         raise CallerError(f"{voter_id!r:.80} is not a voter. Specify one of: {', '.join(epoch.ids)}.")
     return voter
