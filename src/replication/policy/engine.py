@@ -195,6 +195,13 @@ class ProposalInput:
     """
     restriction: Mapping[str, Sequence[str]] = field(default_factory=lambda: tool_patterns(None))
     """The tool patterns of a proposed restrict, under the keys `deny` and `review`. They are empty otherwise."""
+    digest: str = ""
+    """The hash that identifies the proposal at every voter.
+
+    A function that keeps state should key it by this value, because a fault can make a node ask again.
+    """
+    is_replay: bool = False
+    """Whether `acp policy test` is asking, so that the answer is no vote and the function should change nothing."""
 
     def __post_init__(self) -> None:
         if any("age_ms" not in hold for hold in self.released_holds):
