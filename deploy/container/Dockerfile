@@ -19,6 +19,7 @@ FROM tools AS project
 WORKDIR /source
 # The wheel omits the files that .gitignore names.
 COPY pyproject.toml README.md .gitignore ./
+COPY proto proto
 COPY src/agent_consensus src/agent_consensus
 COPY src/replication src/replication
 COPY deploy/container/acp-probe /project/opt/acp/bin/

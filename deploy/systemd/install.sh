@@ -61,7 +61,7 @@ release_name() {
     digest=$(
         cd "$SOURCE"
         {
-            find pyproject.toml src/agent_consensus src/replication deploy/systemd \
+            find pyproject.toml proto src/agent_consensus src/replication deploy/systemd \
                 -name __pycache__ -prune -o -type f -print0 |
                 LC_ALL=C sort -z | xargs -0 sha256sum
             locked runtime
@@ -81,7 +81,7 @@ build_release() {
     rm -rf "$RELEASE"
     # The wheel is built in a copy, so that root leaves no files in the repository.
     mkdir "$WORK/source" "$WORK/source/src"
-    cp "$SOURCE/pyproject.toml" "$SOURCE/README.md" "$WORK/source"
+    cp -R "$SOURCE/pyproject.toml" "$SOURCE/README.md" "$SOURCE/proto" "$WORK/source"
     cp -R "$SOURCE/src/agent_consensus" "$SOURCE/src/replication" "$WORK/source/src"
     "$PYTHON" -I -m venv "$WORK/build"
     locked build >"$WORK/build.lock"

@@ -39,6 +39,14 @@ def test_dockerfile_installs_only_hashed_or_local_packages_and_runs_as_non_root(
     assert [step for step in steps if step.startswith(("USER ", "ENTRYPOINT "))] == ["USER 10001:10001"]
 
 
+@pytest.mark.parametrize("directory", PYPROJECT["tool"]["hatch"]["build"]["only-include"])
+def test_image_and_systemd_installer_build_from_every_directory_of_the_wheel(directory: str) -> None:
+    """The build backend skips a missing directory without an error."""
+    assert f"!{directory}" in (ROOT / ".dockerignore").read_text().splitlines()
+    assert f"COPY {directory} {directory}" in DOCKERFILE.splitlines()
+    assert f'"$SOURCE/{directory}"' in (DEPLOY / "systemd" / "install.sh").read_text()
+
+
 def test_image_label_and_compose_tag_match_project_version(services: dict[str, dict[str, Any]]) -> None:
     version = PROJECT["version"]
     assert f'org.opencontainers.image.version="{version}"' in DOCKERFILE
