@@ -157,6 +157,7 @@ LIES: Final[Mapping[type[Any], tuple[Lie, Lie]]] = {
     audit.VerifyChainRequest: (_inflated("height", "audit_size"), _setting(height=1, audit_size=1)),
     audit.ExportChainRequest: (_each("lines", _inverted_text), _CUT),
     cluster.GetStatusRequest: (_usurped, _abandoned),
+    cluster.ListFailedVotesRequest: (_adding("items", cluster.FailedVote(INVENTED_ID, "failed")), _halved("items")),
     cluster.ListVotersRequest: (_each("voters", _setting(faulty=True)), _halved("voters")),
     cluster.ListApproversRequest: (_adding("items", cluster.ApproverInfo(INVENTED_NAME, (), 1, ())), _halved("items")),
     grants.ListGrantsRequest: (

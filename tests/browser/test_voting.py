@@ -122,6 +122,23 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
         expect(page.get_by_role("status").get_by_role("listitem").nth(3)).to_contain_text("yes, reported by fence-1")
 
 
+def test_operator_who_reads_too_long_still_votes_and_learns_that_it_did_not_count(cluster, consoles, sign_in_at):
+    page = sign_in_at(consoles["node-2"])
+    for path, result in ("/?call=", "#voted"), ("/proposals/", "#progress"):
+        proposal = propose(cluster, "quarantine", f"agent-{len(path)}")
+        page.goto(consoles["node-2"].url.rstrip("/") + path + proposal.id)
+        page.get_by_label("Reason").fill("It was a drill.")
+        for node in ("node-1", "node-3", "node-4"):
+            vote(cluster, proposal, node, "approve", "")
+        expect(page.locator("#late")).to_contain_text("your vote will be recorded, but not counted")
+        page.get_by_role("button", name="Reject", exact=True).click()
+        page.get_by_role("button", name="Yes, reject").click()
+        expect(page.locator(result)).to_contain_text("recorded, but not counted")
+        with cluster.client() as client:
+            [late] = client.get_proposal(proposal.id).late_votes
+        assert (late.voter_id, late.value, late.reason) == ("node-2", "reject", "It was a drill.")
+
+
 def test_console_session_cookie_does_not_leak_to_other_ports(
     consoles: dict[str, RunningConsole], sign_in_at: Callable[..., Page]
 ) -> None:

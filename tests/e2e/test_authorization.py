@@ -56,6 +56,7 @@ CALLS = {
     "replication.v1.AuditService/VerifyChain": READ_ROLES,
     "replication.v1.AuditService/ExportChain": READ_ROLES,
     "replication.v1.ClusterService/GetStatus": READ_ROLES,
+    "replication.v1.ClusterService/ListFailedVotes": READ_ROLES,
     "replication.v1.ClusterService/ListVoters": READ_ROLES,
     "replication.v1.ClusterService/ReloadPolicy": {"operator", "admin"},
     "replication.v1.PermitService/RequestPermits": {"enforcer"},

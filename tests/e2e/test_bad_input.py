@@ -130,14 +130,17 @@ def test_request_that_conflicts_with_proposal_state_returns_failed_precondition(
     closed = client.close_proposal(client.propose("restrict", "agent-4", deny=["shell"], window_ms=0).id)
     foreign = client.propose("restrict", "agent-5", deny=["shell"], window_ms=0, node="node-2")
     wait_for_proposal(client, foreign, "node-1")
+    for ended in (decided, expired, closed):
+        assert client.vote(ended.id, "approve", node="node-1").vote_of("node-1").late
     before = audit_logs(manual_cluster)
+    assert len(client.vote(decided.id, "approve", node="node-1").late_votes) == 1
     again = client.vote(voted.id, "approve", node="node-1")
     assert again.votes == client.get_proposal(voted.id).votes, "repeating a vote must change nothing"
     for method, proposal, reason in (
         ("CastVote", voted, "ALREADY_VOTED"),
-        ("CastVote", decided, "PROPOSAL_NOT_OPEN"),
-        ("CastVote", expired, "PROPOSAL_EXPIRED"),
-        ("CastVote", closed, "PROPOSAL_NOT_OPEN"),
+        ("CastVote", decided, "ALREADY_VOTED"),
+        ("CastVote", expired, "ALREADY_VOTED"),
+        ("CastVote", closed, "ALREADY_VOTED"),
         ("CloseProposal", decided, "PROPOSAL_NOT_OPEN"),
         ("CloseProposal", foreign, "NOT_PROPOSER"),
         ("RecordExecution", decided, "NOT_APPROVED"),

@@ -29,6 +29,7 @@ from replication.errors import (
     AlreadyVotedError,
     InvalidEvidenceError,
     PermissionDeniedError,
+    ProposalExpiredError,
     ProposalNotOpenError,
     ResponseError,
     UnknownProposalError,
@@ -178,6 +179,23 @@ def test_session_with_invalid_vote_raises_same_error_locally_and_on_cluster(sess
     session.vote(proposal_id, "node-2", "approve")
     session.vote(proposal_id, "node-3", "approve")
     assert session.tally(proposal_id).approved
+
+
+def test_session_records_votes_until_the_proposal_is_tallied_or_has_expired(session):
+    proposal_id = session.propose("node-1", "quarantine", next(TARGETS))
+    for voter_id in VOTERS[:3]:
+        session.vote(proposal_id, voter_id, "approve")
+    dissent = session.vote(proposal_id, "node-4", "reject", "a false positive")
+    with pytest.raises(AlreadyVotedError):
+        session.vote(proposal_id, "node-4", "reject", "a false positive")
+    assert session.tally(proposal_id).approved
+    assert require_proposal(session, proposal_id).votes["node-4"] == dissent
+    assert session.get_voter_history("node-4")[-1] == (proposal_id, dissent)
+
+    proposal_id = session.propose("node-1", "quarantine", next(TARGETS), expiry_seconds=0.001)
+    until(lambda: require_proposal(session, proposal_id).status == "expired")
+    with pytest.raises(ProposalExpiredError):
+        session.vote(proposal_id, "node-1", "approve")
 
 
 def test_session_audit_chain_verifies_until_an_entry_is_modified(session: Session) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from itertools import count
 from pathlib import Path
@@ -63,6 +64,9 @@ def vote(proposal):
         print(proposal.voter, proposal.target, file=calls)
     if behavior == "slow":
         return dissent_later(proposal) if proposal.voter == "node-4" else proposal.evidence[proposal.voter]
+    if behavior == "once":
+        time.sleep(0.12 * (proposal.target[-1] in "05"))  # This answer misses its block.
+        return "approve", f"{{proposal.is_replay}} {{proposal.digest}}"
     if behavior == "stuck":
         return asyncio.sleep(3600)
     if behavior == "outage" and not os.path.exists(proposal.evidence["restored"]):
@@ -162,6 +166,33 @@ def test_cluster_with_slow_voter_has_the_history_agreement_and_blocs_of_the_libr
     assert cluster.acp("vote", ids[1], "approve", "--node", "node-4", "--yes").code != ExitCode.OK
 
 
+def test_function_is_asked_once_although_its_approval_misses_the_block_or_a_client_retries(cluster, client):
+    def propose(number):
+        return client.propose(
+            "quarantine", f"once-{number // 2}", request_id=f"once-{number // 2}", node=nodes[number % 2]
+        )
+
+    nodes = cluster.ids[:2]
+    with ThreadPoolExecutor(2) as threads:
+        ids = {proposal.id for proposal in threads.map(propose, range(24))}
+    until(lambda: all(client.get_proposal(name).decided for name in ids), "every proposal is decided")
+    proposals = [with_all_votes(client, name) for name in ids]
+    assert [proposal.approved for proposal in proposals] == [True] * 12
+    for proposal in proposals:
+        assert callers(cluster, proposal.target) == list(cluster.ids)
+        assert {vote.reason for vote in proposal.votes} == {f"False {proposal.digest}"}
+
+
+def test_human_votes_late_for_a_function_that_has_no_answer(cluster, client):
+    votes = {**dict.fromkeys(cluster.ids, "approve"), "node-4": "none", "decided": str(cluster.directory)}
+    proposal = client.propose("quarantine", "slow-human", votes, wait_for_decision=True)
+    result = cluster.acp("vote", proposal.id, "reject", "--reason", "a false positive", "--node", "node-4", "--yes")
+    assert result.code == ExitCode.OK
+    assert "It was recorded, but not counted." in result.out + result.err
+    voted = client.get_proposal(proposal.id)
+    assert (voted.tally, [vote.reason for vote in voted.late_votes]) == (proposal.tally, ["a false positive"])
+
+
 def test_voter_that_crashes_hangs_or_raises_is_reported_and_votes_after_the_outage(
     cluster: Cluster, client: Client, tmp_path: Path
 ) -> None:
@@ -192,6 +223,11 @@ def test_voter_that_crashes_hangs_or_raises_is_reported_and_votes_after_the_outa
     until(lambda: client.get_proposal(proposal.id).approved, "the voters have tried again")
     assert callers(cluster, "unsure-1") == list(cluster.ids), "an answer is never retried"
     assert not client.get_proposal(unsure.id).decided
+    cluster.stop("node-4")
+    cluster.start_node("node-4")
+    cluster.wait_until_ready()
+    [failure] = client.failed_votes("node-4")
+    assert (failure.proposal_id, failure.error.startswith("raised ConnectionError")) == (proposal.id, True)
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from acp_harness.lies import FALSE_LEAD, INVENTED_ID
 from replication._util.times import host_time_ms
 from replication.api.client import Client, ClientConfig, new_request_id
 from replication.api.client.session import ClusterSession
-from replication.api.messages import agents, audit, voting
+from replication.api.messages import agents, audit, cluster, voting
 from replication.api.messages.tool_calls import permits, verdicts
 from replication.cli.common.main import ExitCode, main
 from replication.errors import (
@@ -162,8 +162,8 @@ class Interfaces:
     def _overview(self, status: Any) -> Any:
         """Return what `acp status` says about the cluster and the other voters. A node is believed about itself."""
         others = [voter for voter in status["voters"] if voter["id"] != self.voter]
-        cluster = _only("epoch", "view", "coordinator", "n", "f")(status)
-        return cluster, list(map(_only("id", "reachable", "height", "audit_size"), others))
+        shared = _only("epoch", "view", "coordinator", "n", "f")(status)
+        return shared, list(map(_only("id", "reachable", "height", "audit_size"), others))
 
     def reads(self, decided: voting.ProposalInfo, undecided: voting.ProposalInfo) -> dict[str, Probe]:
         """Return the reads, whose results do not change while the cluster is idle."""
@@ -238,6 +238,7 @@ class Interfaces:
         now_ms = host_time_ms()
         requests: tuple[Any, ...] = (
             audit.VerifyChainRequest(),
+            cluster.ListFailedVotesRequest(),
             audit.ListEpochsRequest(1),
             audit.GetStatusListFileRequest(HEAD_FILE),
             permits.ProbePermitRequest(new_request_id(), now_ms),

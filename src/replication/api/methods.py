@@ -26,6 +26,7 @@ from replication.api.messages.audit import (
 from replication.api.messages.cluster import (
     GetStatusRequest,
     ListApproversRequest,
+    ListFailedVotesRequest,
     ListVotersRequest,
     ReloadPolicyRequest,
 )
@@ -130,6 +131,7 @@ _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ProveVerdictsRequest: READERS,
     ProbePermitRequest: READERS,  # A probe authorizes nothing.
     GetStatusRequest: READERS,
+    ListFailedVotesRequest: READERS,
     ListVotersRequest: READERS,
     ListApproversRequest: READERS,
     ReloadPolicyRequest: OPERATORS,

@@ -613,7 +613,7 @@ Global___PolicyInfo: _TypeAlias = PolicyInfo  # noqa: Y015
 
 @_typing.final
 class FailedVote(_message.Message):
-    """A proposal that lacks a node's vote because the node's policy has failed on it."""
+    """A proposal on which a node's policy has failed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -636,6 +636,47 @@ class FailedVote(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FailedVote: _TypeAlias = FailedVote  # noqa: Y015
+
+@_typing.final
+class ListFailedVotesRequest(_message.Message):
+    """A request for the proposals on which a node's policy has failed."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListFailedVotesRequest: _TypeAlias = ListFailedVotesRequest  # noqa: Y015
+
+@_typing.final
+class FailedVotes(_message.Message):
+    """The proposals on which a node's policy has failed at least once, even if it voted later."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ITEMS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___FailedVote]:
+        """The first failure on each of the newest 10,000 such proposals, oldest first."""
+
+    def __init__(
+        self,
+        *,
+        items: _abc.Iterable[Global___FailedVote] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["items", b"items"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FailedVotes: _TypeAlias = FailedVotes  # noqa: Y015
 
 @_typing.final
 class ListVotersRequest(_message.Message):

@@ -40,6 +40,11 @@ class ClusterServiceStub(object):
                 request_serializer=replication_dot_v1_dot_cluster__pb2.GetStatusRequest.SerializeToString,
                 response_deserializer=replication_dot_v1_dot_cluster__pb2.ClusterStatus.FromString,
                 _registered_method=True)
+        self.ListFailedVotes = channel.unary_unary(
+                '/replication.v1.ClusterService/ListFailedVotes',
+                request_serializer=replication_dot_v1_dot_cluster__pb2.ListFailedVotesRequest.SerializeToString,
+                response_deserializer=replication_dot_v1_dot_cluster__pb2.FailedVotes.FromString,
+                _registered_method=True)
         self.ListVoters = channel.unary_unary(
                 '/replication.v1.ClusterService/ListVoters',
                 request_serializer=replication_dot_v1_dot_cluster__pb2.ListVotersRequest.SerializeToString,
@@ -63,6 +68,13 @@ class ClusterServiceServicer(object):
 
     def GetStatus(self, request, context):
         """Returns the status of the cluster from the receiving node's point of view.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListFailedVotes(self, request, context):
+        """Returns the proposals on which the receiving node's policy has failed, according to that node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -98,6 +110,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.GetStatus,
                     request_deserializer=replication_dot_v1_dot_cluster__pb2.GetStatusRequest.FromString,
                     response_serializer=replication_dot_v1_dot_cluster__pb2.ClusterStatus.SerializeToString,
+            ),
+            'ListFailedVotes': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListFailedVotes,
+                    request_deserializer=replication_dot_v1_dot_cluster__pb2.ListFailedVotesRequest.FromString,
+                    response_serializer=replication_dot_v1_dot_cluster__pb2.FailedVotes.SerializeToString,
             ),
             'ListVoters': grpc.unary_unary_rpc_method_handler(
                     servicer.ListVoters,
@@ -143,6 +160,33 @@ class ClusterService(object):
             '/replication.v1.ClusterService/GetStatus',
             replication_dot_v1_dot_cluster__pb2.GetStatusRequest.SerializeToString,
             replication_dot_v1_dot_cluster__pb2.ClusterStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListFailedVotes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/replication.v1.ClusterService/ListFailedVotes',
+            replication_dot_v1_dot_cluster__pb2.ListFailedVotesRequest.SerializeToString,
+            replication_dot_v1_dot_cluster__pb2.FailedVotes.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class ClusterServiceStub:
     def __new__(cls, channel: _aio.Channel) -> ClusterServiceAsyncStub: ...
     GetStatus: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetStatusRequest, _cluster_pb2.ClusterStatus]
     """Returns the status of the cluster from the receiving node's point of view."""
+    ListFailedVotes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListFailedVotesRequest, _cluster_pb2.FailedVotes]
+    """Returns the proposals on which the receiving node's policy has failed, according to that node."""
     ListVoters: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListVotersRequest, _cluster_pb2.Membership]
     """Returns the voters and executors of the current epoch. To change them, send a `ProposeRequest` with the action
     "governance".
@@ -59,6 +61,8 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetStatusRequest, _cluster_pb2.ClusterStatus]  # type: ignore[assignment]
     """Returns the status of the cluster from the receiving node's point of view."""
+    ListFailedVotes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListFailedVotesRequest, _cluster_pb2.FailedVotes]  # type: ignore[assignment]
+    """Returns the proposals on which the receiving node's policy has failed, according to that node."""
     ListVoters: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListVotersRequest, _cluster_pb2.Membership]  # type: ignore[assignment]
     """Returns the voters and executors of the current epoch. To change them, send a `ProposeRequest` with the action
     "governance".
@@ -80,6 +84,14 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ClusterStatus, _abc.Awaitable[_cluster_pb2.ClusterStatus]]:
         """Returns the status of the cluster from the receiving node's point of view."""
+
+    @_abc_1.abstractmethod
+    def ListFailedVotes(
+        self,
+        request: _cluster_pb2.ListFailedVotesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.FailedVotes, _abc.Awaitable[_cluster_pb2.FailedVotes]]:
+        """Returns the proposals on which the receiving node's policy has failed, according to that node."""
 
     @_abc_1.abstractmethod
     def ListVoters(

@@ -157,7 +157,8 @@ class VotingServiceServicer(object):
 
     def CastVote(self, request, context):
         """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
-        pins.
+        pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
+        `late_votes`. Changes to the cluster, tool calls and grants take no late votes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

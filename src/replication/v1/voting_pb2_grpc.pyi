@@ -47,7 +47,8 @@ class VotingServiceStub:
     """
     CastVote: _grpc.UnaryUnaryMultiCallable[_voting_pb2.CastVoteRequest, _voting_pb2.ProposalInfo]
     """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
-    pins.
+    pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
+    `late_votes`. Changes to the cluster, tool calls and grants take no late votes.
     """
     CloseProposal: _grpc.UnaryUnaryMultiCallable[_voting_pb2.CloseProposalRequest, _voting_pb2.ProposalInfo]
     """Ends voting on a proposal early. Only the proposer's node accepts this call. If the outcome is not yet certain, the
@@ -109,7 +110,8 @@ class VotingServiceAsyncStub(VotingServiceStub):
     """
     CastVote: _aio.UnaryUnaryMultiCallable[_voting_pb2.CastVoteRequest, _voting_pb2.ProposalInfo]  # type: ignore[assignment]
     """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
-    pins.
+    pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
+    `late_votes`. Changes to the cluster, tool calls and grants take no late votes.
     """
     CloseProposal: _aio.UnaryUnaryMultiCallable[_voting_pb2.CloseProposalRequest, _voting_pb2.ProposalInfo]  # type: ignore[assignment]
     """Ends voting on a proposal early. Only the proposer's node accepts this call. If the outcome is not yet certain, the
@@ -180,7 +182,8 @@ class VotingServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_voting_pb2.ProposalInfo, _abc.Awaitable[_voting_pb2.ProposalInfo]]:
         """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
-        pins.
+        pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
+        `late_votes`. Changes to the cluster, tool calls and grants take no late votes.
         """
 
     @_abc_1.abstractmethod

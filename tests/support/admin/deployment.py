@@ -351,7 +351,7 @@ class Operator:
         self.run_block(parse_block(f'sh title="{title}"', dedent(code)), node, variables)
 
     def run_block(self, block: CodeBlock, node: str, variables: dict[str, str]) -> None:
-        # Exactly a commit quorum votes, because a further vote would fail on the already decided proposal.
+        # Exactly a commit quorum votes, because a further vote would fail on a decided change of the cluster.
         voters = [voter for voter in self.voters if voter != node][: verdict_quorum(len(self.voters))]
         hosts_by_target = {
             Target.CA: (CA_HOST,),

@@ -51,8 +51,10 @@ from replication.api.messages.audit import (
 from replication.api.messages.cluster import (
     ApproverInfo,
     ClusterStatus,
+    FailedVote,
     GetStatusRequest,
     ListApproversRequest,
+    ListFailedVotesRequest,
     ListVotersRequest,
     Membership,
 )
@@ -462,6 +464,9 @@ class AsyncClient:
         fails over to another node. The node accepts the vote only on its local socket (`ClientConfig.sockets`), or if
         it pins the key of the client's TLS certificate.
 
+        For ten minutes after the decision, the audit log records the vote as a late vote, which is not counted. Changes
+        to the cluster, tool calls and grants take no late votes.
+
         Args:
             proposal_id: The ID of the proposal.
             value: `approve`, `reject` or `abstain`.
@@ -472,12 +477,12 @@ class AsyncClient:
             **options: The call options `timeout_seconds` and `node`.
 
         Returns:
-            The proposal after the vote was committed.
+            The proposal after the vote was committed. `vote_of(node).late` is true if the vote was not counted.
 
         Raises:
             NotFoundError: The proposal does not exist, or has another digest.
             PermissionDeniedError: The client has neither the node's local socket nor a pinned key.
-            ConflictError: The voter has already voted, or the proposal is already decided.
+            ConflictError: The voter has already voted differently, or the proposal takes no more votes.
         """
         request = _checked(CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason, digest))  # type: ignore[arg-type]
         voter = options["node"] = options.get("node") or self.config.single().voter_id
@@ -1090,6 +1095,19 @@ class AsyncClient:
             The status, including the coordinator, the quorums and the reachability of each voter.
         """
         return await self._call(GetStatusRequest(), **options)
+
+    async def failed_votes(self, node: str, *, timeout_seconds: float | None = None) -> tuple[FailedVote, ...]:
+        """Return the proposals on which a node's policy has failed, according to that node, which nothing can verify.
+
+        Args:
+            node: The ID of the voter.
+            timeout_seconds: The time limit. Defaults to the client's time limit.
+
+        Returns:
+            The first failure on each of the newest 10,000 such proposals, even if the policy voted later.
+        """
+        failures = await self._call(ListFailedVotesRequest(), node=node, timeout_seconds=timeout_seconds)
+        return failures.items
 
     async def endpoint_of(self, voter_id: str, *, timeout_seconds: float = DEFAULT_TIMEOUT_SECONDS) -> Endpoint:
         """Return a voter's endpoint, and look it up in the cluster if it is not configured.

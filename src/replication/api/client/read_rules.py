@@ -22,7 +22,13 @@ from replication.api.messages.audit import (
     ListEpochsRequest,
     VerifyChainRequest,
 )
-from replication.api.messages.cluster import GetStatusRequest, ListApproversRequest, ListVotersRequest, Membership
+from replication.api.messages.cluster import (
+    GetStatusRequest,
+    ListApproversRequest,
+    ListFailedVotesRequest,
+    ListVotersRequest,
+    Membership,
+)
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
 from replication.api.messages.tool_calls.permits import LimitList, ListLimitsRequest, ProbePermitRequest
 from replication.api.messages.tool_calls.verdicts import (
@@ -169,6 +175,7 @@ RULES: Final[Mapping[type[Any], Compared | Uncompared]] = {
     ProveVerdictsRequest: Uncompared.PROOF,
     WatchRequest: Uncompared.HINT,
     GetStatusRequest: Uncompared.SELF_REPORT,
+    ListFailedVotesRequest: Uncompared.SELF_REPORT,
     VerifyChainRequest: Uncompared.SELF_REPORT,
     ProbePermitRequest: Uncompared.SELF_REPORT,
     ListVerdictsRequest: Uncompared.SELF_REPORT,

@@ -90,7 +90,8 @@ class ClusterSession(VotingSession):
     behaves differently in these ways:
 
     * **Voting ends automatically.** It ends as soon as the outcome is certain or the time is up. Until then, `tally`
-      returns `PENDING`. Afterward, `vote` raises `ProposalNotOpenError`.
+      returns `PENDING`. Until you have tallied the result, and for at most ten minutes, `vote` still records a vote.
+      Such a late vote is missing from the tally's counts, but appears in the histories and the statistics.
     * **Each voter signs for itself.** A node votes only for a client on its local socket or with a pinned key. For
       other clients, `vote` raises `PermissionDeniedError`.
     * **Executors execute decisions.** If the cluster has executors, `execute` waits for a receipt.
@@ -135,6 +136,8 @@ class ClusterSession(VotingSession):
         self._repaired = 0
         """The `Epoch.repaired` under which `_log` was read. It changes if a restore may have replaced entries."""
         self._decided: dict[str, Proposal] = {}
+        self._tallied: set[str] = set()
+        """The digests of the proposals whose result `tally` has returned, which ends voting as in the library."""
         self._digests: dict[str, str] = {}
         """The digest of each proposal that this session has verified, to detect that a restore has reused its ID."""
 
@@ -240,11 +243,18 @@ class ClusterSession(VotingSession):
         Raises:
             UnknownProposalError: The proposal does not exist.
             InvalidRequestError: The voter is unknown, or an argument is invalid.
-            ProposalNotOpenError: Voting has ended.
+            ProposalExpiredError: The proposal has expired.
+            ProposalNotOpenError: This session has tallied the proposal, or it was decided too long ago.
             AlreadyVotedError: The voter has already voted.
         """
-        self._require_proposal(proposal_id)
+        proposal = self._require_proposal(proposal_id)
         self._require_voter(voter_id)
+        if proposal.status is ProposalStatus.EXPIRED:
+            raise errors.ProposalExpiredError(f"Proposal {proposal_id} has expired and accepts no more votes")
+        if proposal.digest in self._tallied:
+            raise errors.ProposalNotOpenError(f"Proposal {proposal_id} is not open for votes: it is {proposal.status}")
+        if (earlier := proposal.vote_of(voter_id)) and not self.client.epoch().rules.allow_vote_change:
+            raise errors.AlreadyVotedError(f"Voter {voter_id!r} has already voted {earlier.value} on {proposal_id}")
         with _consensus_errors():
             proposal = self.client.vote(proposal_id, value, reason or "", node=voter_id)
         return _proposal(proposal).votes[voter_id]
@@ -270,6 +280,7 @@ class ClusterSession(VotingSession):
             return poll.result(proposal_id, decision=Decision.PENDING)
         if not proposal.verified:
             raise VerificationError(f"the decision on {proposal_id} cannot be verified without a quorum")
+        self._tallied.add(proposal.digest)
         return _result(proposal_id, proposal.tally)
 
     def execute(self, proposal_id: str) -> bool:

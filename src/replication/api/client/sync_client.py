@@ -187,6 +187,7 @@ class Client:
     approvers = _blocking(AsyncClient.approvers)
     submit_statement = _blocking(AsyncClient.submit_statement)
     status = _blocking(AsyncClient.status)
+    failed_votes = _blocking(AsyncClient.failed_votes)
     endpoint_of = _blocking(AsyncClient.endpoint_of)
     survey = _blocking(AsyncClient.survey)
 

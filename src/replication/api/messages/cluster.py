@@ -124,11 +124,17 @@ WITHHELD: Final = "holds back its approval: "
 
 
 class FailedVote(Struct, frozen=True):
-    """A proposal that lacks a node's vote because the node's policy has failed on it."""
+    """A proposal on which a node's policy has failed."""
 
     proposal_id: ProposalId
     error: str
     """What the policy did, such as "raised ConnectionError at my_voter.py:7". It does not quote the evidence."""
+
+
+class FailedVotes(Struct, frozen=True):
+    """The proposals on which a node's policy has failed at least once, according to that node."""
+
+    items: tuple[FailedVote, ...]
 
 
 class PolicyInfo(Struct, frozen=True):
@@ -304,6 +310,10 @@ class Approvers(Struct, frozen=True):
 
 class GetStatusRequest(Request[ClusterStatus], frozen=True):
     """A request for the status of the cluster from the node's point of view."""
+
+
+class ListFailedVotesRequest(Request[FailedVotes], frozen=True):
+    """A request for the proposals on which the node's policy has failed."""
 
 
 class ListVotersRequest(Request[Membership], frozen=True):

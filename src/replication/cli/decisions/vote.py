@@ -32,7 +32,7 @@ from replication.errors import (
 )
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.text.status import outlook
+from replication.ui.text.status import LATE_NOTICE, LATE_RESULT, can_vote_late, outlook
 
 
 def vote(
@@ -54,6 +54,8 @@ def vote(
     directory is in --dir. From another host, --node requires that the node pins your key (see `acp node pin`).
 
     With --device, you sign the vote with your own device key and can submit it through any node.
+
+    For ten minutes after the decision, a voter's vote is still recorded, but not counted.
 
     The command warns if a change of voters, approvers or rules would leave a group unable to approve.
 
@@ -85,6 +87,8 @@ def vote(
     current = client.get_proposal(proposal_id)
     is_final = not yes and not client.epoch().rules.allow_vote_change
     question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
+    if can_vote_late(current, voter, host_time_ms()):
+        question = f"{LATE_NOTICE} {question}"
     epochs = _before_vote(client, current, membership, "" if yes else question)
     proposal = client.vote(proposal_id, value, reason, digest=current.digest, request_id=request_id)
     if wait:
@@ -93,7 +97,10 @@ def vote(
     messages = views.describe_update(
         f"{voter} voted {value} on {proposal.id}", proposal, membership, epochs
     ) + describe_agent_status(client, proposal)
-    return CommandResult({"vote": proposal.vote_of(voter), "proposal": proposal}, messages=messages)
+    recorded = proposal.vote_of(voter)
+    if recorded is not None and recorded.late:
+        messages.insert(1, LATE_RESULT)
+    return CommandResult({"vote": recorded, "proposal": proposal}, messages=messages)
 
 
 def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership, question: str) -> EpochChain | None:

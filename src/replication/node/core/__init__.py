@@ -4,6 +4,7 @@ These modules read no clock, draw no random numbers and open no files or sockets
 
 * `state_machine`: `Core`, which takes every input, and has the driver write before it sends. It has these parts:
     * `judge`: chooses this voter's automatic votes.
+    * `failures`: records the proposals on which its policy has failed.
     * `stall_guard`: holds back the approval of a change that would leave no quorum.
     * `local_voter`: records and signs its votes.
     * `ballots`: decides when the signed votes leave.

@@ -9,8 +9,10 @@ from typing import TypeVar
 from replication.api.messages.cluster import (
     Approvers,
     ClusterStatus,
+    FailedVotes,
     GetStatusRequest,
     ListApproversRequest,
+    ListFailedVotesRequest,
     ListVotersRequest,
     Membership,
 )
@@ -23,6 +25,7 @@ from replication.api.messages.voting import (
     Summary,
 )
 from replication.consensus.analysis import BLOC_THRESHOLD
+from replication.node.core.failures import FAILURE_PREFIX, stored_failures
 from replication.node.rpc.cluster_responses import agreement, approvers, blocs, membership, summary
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
@@ -45,6 +48,11 @@ class ClusterInfoService:
     async def get_status(self, _request: GetStatusRequest, _caller: Caller) -> ClusterStatus:
         """Return the cluster's view, quorums and voters, and this node's counters."""
         return self._status()
+
+    async def list_failed_votes(self, _request: ListFailedVotesRequest, _caller: Caller) -> FailedVotes:
+        """Return the proposals on which this node's policy has failed."""
+        stored = await self._driver.read(lambda store: store.hard_state.with_prefix(FAILURE_PREFIX))
+        return FailedVotes(await self._computed(lambda: stored_failures(stored)))
 
     async def list_voters(self, _request: ListVotersRequest, _caller: Caller) -> Membership:
         """Return the voters, pending voters and executors of the current epoch."""

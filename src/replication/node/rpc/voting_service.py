@@ -207,7 +207,7 @@ class VoteService:
         return outcome.accepted
 
     async def cast_vote(self, request: CastVoteRequest, caller: Caller) -> ProposalInfo:
-        """Cast this voter's vote on a proposal. Repeating the same vote has no effect."""
+        """Cast this voter's vote on a proposal, which may be a late vote. Repeating the same vote has no effect."""
         requested_by = self._pinned_keys.require(caller)
         proposal = await read_proposal(self._driver, request.proposal_id)
         if request.digest not in ("", proposal.digest):
@@ -226,15 +226,26 @@ class VoteService:
                 ),
             )
         request_key = f"{requested_by} {request.request_id}"
-        await self._votes.run_once(
-            request.request_id,
-            (request.proposal_id, request.value.value, request.reason),
-            lambda: self._order(
-                lambda ticket, now: self._core.vote(
-                    ticket, proposal.digest, request.value, request.reason, now, request_key, requested_by
-                )
-            ),
-        )
+        try:
+            await self._votes.run_once(
+                request.request_id,
+                (request.proposal_id, request.value.value, request.reason),
+                lambda: self._order(
+                    lambda ticket, now: self._core.vote(
+                        ticket, proposal.digest, request.value, request.reason, now, request_key, requested_by
+                    )
+                ),
+            )
+        except RequestRejectedError as error:
+            # The core reports whether a vote has counted. Only the database shows that it was recorded late.
+            if error.reason not in (Reason.PROPOSAL_NOT_OPEN, Reason.PROPOSAL_EXPIRED):
+                raise
+            vote = (await read_proposal(self._driver, request.proposal_id)).vote_of(self._voter)
+            if vote is None or not vote.late:
+                raise
+            if vote.value is not request.value:
+                message = f"voter {self._voter} already voted {vote.value} on {proposal.id}"
+                raise RequestRejectedError(Reason.ALREADY_VOTED, message, metadata=error.metadata) from None
         return await read_proposal(self._driver, request.proposal_id)
 
     async def close_proposal(self, request: CloseProposalRequest, caller: Caller) -> ProposalInfo:

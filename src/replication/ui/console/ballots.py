@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from replication._util.codec import encode
+from replication._util.times import host_time_ms
 from replication.admin.doctor.groups import change_warnings
 from replication.api.messages.voting import ProposalInfo
 from replication.protocol.schema.approvers import Approval
@@ -20,7 +21,7 @@ from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.text.describe import Description
-from replication.ui.text.status import find_vote, vote_counts
+from replication.ui.text.status import can_vote_late, find_vote, vote_counts
 
 _OCCURRENCE_FIELDS: Final = frozenset({"call_id", "conversation", "previous"})
 """The fields of a call's evidence that only tell its occurrences apart. Identical calls agree in every other field."""
@@ -67,8 +68,11 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> V
     submitted = cache.submitted_vote(proposal)
     may_change = cache.rules.allow_vote_change and user.approver is None
     not_signing = {} if cache.overview is None else cache.overview.signing_disabled_reason
+    late = [name for name in user.voters if can_vote_late(proposal, name, host_time_ms())]
     reasons = {
-        name: views.vote_disabled_reason(proposal, name, submitted, not_signing.get(name, ""), may_change=may_change)
+        name: views.vote_disabled_reason(
+            proposal, name, submitted, not_signing.get(name, ""), may_change=may_change, may_be_late=name in late
+        )
         or cache.forbidden_reason
         or ("" if proposal.verified else views.UNVERIFIED_PROPOSAL)
         for name in user.identities
@@ -87,7 +91,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> V
         # placeholders, which the approver's device replaces before it signs.
         approval=Approval(cache.cluster, user.name, proposal.digest, "reject", "", 0) if user.approver else None,
         needs_reason=needs_reason,
-        is_final=not may_change,
+        is_final=proposal.decided or not may_change,
         needs_confirmation=not (console.is_development and is_quick),
         warnings=change_warnings(proposal, cache.epochs, cache.approver_policies, cache.approvers),
     )

@@ -118,6 +118,8 @@ class SubmittedVote:
 
     value: VoteValue
     is_signed: bool = False
+    late_count: int = 0
+    """The number of voters whose votes were recorded after the decision."""
     problems: dict[str, str] = field(default_factory=dict)
 
     @property
@@ -334,6 +336,7 @@ class ConsoleCache:
                 vote.problems[voter] = str(error)
             return
         vote.is_signed = True
+        vote.late_count += any(late.voter_id == voter for late in proposal.late_votes)
         if proposal.decided:  # The next page must not offer the proposal again, even if the refresh is slow.
             self.open = tuple(item for item in self.open if item.id != proposal.id)
 

@@ -38,7 +38,7 @@ from replication.ui.text import passages, review, status
 from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import preview_call, render_name, render_value
 from replication.ui.text.labels import tone
-from replication.ui.text.status import find_vote
+from replication.ui.text.status import LATE_RESULT, find_vote
 
 MAX_FORM_FIELDS: Final = 64
 
@@ -227,14 +227,14 @@ class Console:
             return await client.propose(action, target, evidence, node=self.cache.own_node, **options)
 
     async def approve(self, voters: Sequence[str], proposal: ProposalInfo, reason: str) -> str:
-        """Approve a proposal for the voters without a vote. Return the problem if all votes failed, or else ""."""
+        """Approve a proposal for the voters without a vote. Return the problem if no vote counts, or else ""."""
         missing = [voter for voter in voters if find_vote(proposal, voter) is None]
         if not proposal.verified:
             return views.UNVERIFIED_PROPOSAL
         if not missing or proposal.decided:
             return ""
         vote = await self.cache.submit_vote(proposal, missing, VoteValue.APPROVE, reason)
-        return vote.problem if len(vote.problems) == len(missing) else ""
+        return (vote.problem or LATE_RESULT) if len(vote.problems) + vote.late_count == len(missing) else ""
 
     def operator_client(self, voters: tuple[str, ...]) -> AbstractAsyncContextManager[AsyncClient]:
         """Return the client through which the operator of some voters proposes."""

@@ -236,7 +236,7 @@ def steps(
         return
     if vote is not None:
         yield Step("signed", "done", f"{voter} votes {word_for(proposal.action, vote.value)}")
-        late = ", as a late vote" if vote in proposal.late_votes else ""
+        late = ", recorded, but not counted" if vote in proposal.late_votes else ""
         yield Step("committed", "done", f"audit entry {vote.entry}{late}")
     elif submitted_vote is not None:
         text = f"{voter} votes {word_for(proposal.action, submitted_vote.value)}"
@@ -263,9 +263,10 @@ def vote_disabled_reason(
     signing_disabled_reason: str,
     *,
     may_change: bool,
+    may_be_late: bool = False,
 ) -> str:
     """Explain why a user cannot vote on a proposal now, or return "" if the user can vote."""
-    if proposal.decided:
+    if proposal.decided and not may_be_late:
         return "Voting has ended."
     vote = find_vote(proposal, voter)
     if vote is not None and not may_change:

@@ -17,6 +17,7 @@ from msgspec import structs
 from starlette.exceptions import HTTPException
 
 from replication._util.codec import CanonicalStruct, encode
+from replication._util.times import host_time_ms
 from replication.api.messages.voting import ProposalInfo, SubmitStatementRequest
 from replication.consensus.model import VoteValue
 from replication.errors import ReplicationError
@@ -27,7 +28,7 @@ from replication.ui.console.ballots import are_identical, ballot_for
 from replication.ui.console.cache import MIN_REFRESH_SECONDS
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed
-from replication.ui.text.status import has_chosen
+from replication.ui.text.status import can_vote_late, has_chosen
 
 CONFIRM_SECONDS: Final = 3.0
 """The time to wait until the nodes report a vote. The nodes that answer first may not have applied it yet."""
@@ -53,6 +54,7 @@ class VoteResult:
     call: ProposalInfo
     value: VoteValue
     problem: str
+    is_late: bool = False
 
 
 def read_vote(form: Mapping[str, str]) -> tuple[VoteValue, str]:
@@ -88,15 +90,24 @@ async def vote_on_calls(
             problem = await _cast(console, user, call, value, reason, statements.get(call.id))
             deadline = time.monotonic() + (0 if problem else CONFIRM_SECONDS)
             call = await console.cache.reread(call)
-            while not (call.decided or _is_counted(call, user, value)) and time.monotonic() < deadline:
+            while _is_pending(call, user, value) and time.monotonic() < deadline:
                 await asyncio.sleep(MIN_REFRESH_SECONDS)
                 call = await console.cache.reread(call)
         if _is_counted(call, user, value):
             return VoteResult(call, value, "")
-        unconfirmed = "Voting has ended." if call.decided else "The vote was sent, but is not in the audit log yet."
-        return VoteResult(call, value, problem or unconfirmed)
+        if call.decided and any(has_chosen(call, name, value) for name in user.voters):
+            return VoteResult(call, value, "", is_late=True)
+        if _is_pending(call, user, value):
+            return VoteResult(call, value, problem or "The vote was sent, but is not in the audit log yet.")
+        return VoteResult(call, value, problem or "Voting has ended.")
 
     return await asyncio.gather(*map(vote_on, calls))
+
+
+def _is_pending(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
+    """Return whether a user's vote has not counted, and may still enter the audit log."""
+    is_open = not call.decided or any(can_vote_late(call, name, host_time_ms()) for name in user.voters)
+    return is_open and not _is_counted(call, user, value)
 
 
 def _is_counted(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple, assert_never
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.grouping import group_by_key
+from replication._util.limits import LATE_VOTE_MS
 from replication._util.plural import pluralize
 from replication.api.incidents import is_superseded_report
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, Membership
@@ -35,6 +36,9 @@ from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50
 """The maximum number of open proposals that are listed at once, most urgent first. A cluster can have thousands."""
+
+LATE_NOTICE: Final = "Voting has ended, so your vote will be recorded, but not counted."
+LATE_RESULT: Final = "The vote came after the decision. It was recorded, but not counted."
 
 SAME_CONSOLE_NOTE: Final = "all devices of one console are one trust domain"
 
@@ -125,6 +129,12 @@ def describe_missing(proposal: ProposalInfo) -> str:
     if any(not item.is_possible for item in missing):
         return f"The {_noun(proposal)} can no longer be {word_for(proposal.action, 'approved')}."
     return f"Needs {_describe_requirements(missing)}." if missing else ""
+
+
+def can_vote_late(proposal: ProposalInfo, voter: str, now_ms: int) -> bool:
+    """Return whether a decided proposal lacks a voter's vote, and is recent enough to record it."""
+    is_recent = proposal.decided and now_ms <= proposal.decided_ms + LATE_VOTE_MS
+    return is_recent and proposal.kind.gets_late_votes and proposal.vote_of(voter) is None
 
 
 def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:

@@ -58,7 +58,7 @@ def test_proposal_of_each_kind_gets_its_rules(make, kind, expected, monkeypatch)
     settle(builder, builder.proposal(target="another-agent"), approve="m1 m2 m3 m4")
     proposal = make(builder)
     voter, judge = voter_and_judge("m4", builder.keys["m4"], builder.application, has_policy=True)
-    voter.on_agenda(read_command(encode(builder.batch(proposal))), builder.now_ms)
+    voter.on_agenda([read_command(encode(builder.batch(proposal)))], builder.now_ms)
     [[outcome]] = builder.block(builder.batch(proposal)).outcomes.values()
     assert outcome.accepted, outcome.message
     is_locked = bool(builder.application.state.locks)

@@ -117,7 +117,7 @@ def _is_repeated(console: Console, voters: tuple[str, ...], proposal: ProposalIn
     submitted = console.cache.submitted_vote(proposal)
     if submitted is not None and not submitted.problem:
         return submitted.value == value
-    return {vote.value for vote in proposal.votes if vote.voter_id in voters} == {value}
+    return {vote.value for vote in (*proposal.votes, *proposal.late_votes) if vote.voter_id in voters} == {value}
 
 
 async def _certificate(console: Console, request: Request) -> Response:
