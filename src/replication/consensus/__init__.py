@@ -11,7 +11,8 @@ if session.tally(proposal_id).approved:
     session.execute(proposal_id)
 ```
 
-A cluster applies the same rules across several nodes; use `replication.Client` to connect to one.
+A cluster counts with the same code across several nodes, and also treats a release as critical. Use
+`replication.Client` to connect to one.
 
 **Fault tolerance.** Of n voters, up to f = floor((n - 1) / 3) may crash or be compromised. No configuration or weight
 can override the rules that follow from this:
@@ -40,7 +41,7 @@ The modules of this package are internal:
 * `model` and `config`: the data types and the settings.
 * `chain`: the audit log.
 * `evidence`: the validation of a proposal's evidence.
-* `analysis`: agreement rates and voting blocs.
+* `analysis` and `dissent`: agreement rates, voting blocs, and the test of shared dissent.
 * `holds`: the actions that change an agent's status.
 
 Code belongs here if it counts votes, and needs no cluster.

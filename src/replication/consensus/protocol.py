@@ -6,7 +6,7 @@ which cluster nodes use too, and records every event in a `chain.AuditChain`.
 
 from __future__ import annotations
 
-import math
+import heapq
 import sys
 import time  # noqa: TID251 - only as the default of `clock`; the cluster never uses it
 from collections import Counter
@@ -59,8 +59,8 @@ class ConsensusProtocol(VotingSession):
     proposals as expired. An expired proposal therefore never appears open or counts toward `max_active_proposals`.
     Apart from this step, a call that raises an error leaves the session unchanged.
 
-    `propose`, `vote`, `tally` and `execute` take constant time, regardless of the number of past proposals. A session
-    is not thread-safe.
+    `propose`, `vote`, `tally` and `execute` take constant time, regardless of the number of past or open proposals. A
+    session is not thread-safe.
 
     Args:
         voter_ids: The IDs of the voters, as distinct non-empty strings.
@@ -93,8 +93,8 @@ class ConsensusProtocol(VotingSession):
         self._proposals: dict[str, Proposal] = {}
         self._polls: dict[str, Poll] = {}  # open proposals only
         self._locks: dict[tuple[str, str | None], str] = {}  # open proposal IDs, if lock_targets is set
-        self._expiries: dict[str, float] = {}  # open proposals that have an expiry
-        self._next_expiry = math.inf  # a lower bound on the earliest expiry
+        # A heap of (expires_at, number, ID). A tallied proposal stays in it until its time has passed.
+        self._expiries: list[tuple[float, int, str]] = []
         self._chain = AuditChain()
         self._agreement = AgreementCounts()  # finished proposals only
 
@@ -187,8 +187,7 @@ class ConsensusProtocol(VotingSession):
         if self._config.approval.lock_targets and target:
             self._locks[proposer_id, target] = proposal.id
         if expires_at is not None:
-            self._expiries[proposal.id] = expires_at
-            self._next_expiry = min(self._next_expiry, expires_at)
+            heapq.heappush(self._expiries, (expires_at, len(self._proposals), proposal.id))
         return proposal.id
 
     def vote(self, proposal_id: str, voter_id: str, value: VoteValue | str, reason: str | None = None) -> Vote:
@@ -379,11 +378,10 @@ class ConsensusProtocol(VotingSession):
         now = self._clock()
         if type(now) is not float or not abs(now) <= MAX_INTEGER:
             now = _clock_reading(now)
-        if now > self._next_expiry:
-            for proposal_id, expires_at in sorted(self._expiries.items(), key=lambda item: item[1]):
-                if now > expires_at:
-                    self._close(self._proposals[proposal_id], now, ProposalStatus.EXPIRED)
-            self._next_expiry = min(self._expiries.values(), default=math.inf)
+        while self._expiries and now > self._expiries[0][0]:
+            _, _, proposal_id = heapq.heappop(self._expiries)
+            if proposal_id in self._polls:
+                self._close(self._proposals[proposal_id], now, ProposalStatus.EXPIRED)
         return now
 
     def _close(self, proposal: Proposal, now: float, status: ProposalStatus) -> TallyResult:
@@ -413,7 +411,6 @@ class ConsensusProtocol(VotingSession):
         self._agreement.record(poll.votes)
         del self._polls[proposal.id]
         self._locks.pop((proposal.proposer_id, proposal.target), None)
-        self._expiries.pop(proposal.id, None)
         proposal.status = status
         proposal.decided_at = now
         proposal.result = result
