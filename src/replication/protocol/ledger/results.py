@@ -108,8 +108,9 @@ class Reason(StrEnum):
     """The proposal is not in the node's audit log. Check the proposal ID, or try again after the proposal is committed.
     """
     PROPOSAL_NOT_OPEN = "PROPOSAL_NOT_OPEN"
-    """The proposal has already been decided, released or superseded.
+    """The proposal has already been decided, released or superseded, and takes no late vote.
 
+    Late votes are recorded for ten minutes, except on changes to the cluster, tool calls and grants.
     Create a new proposal if the action is still needed.
     """
     PROPOSAL_EXPIRED = "PROPOSAL_EXPIRED"
