@@ -28,6 +28,7 @@ The modules of this package are internal:
 * `grants`, `limits`, `judgment`: apply grants and limits to a result, and turn it into a verdict on a tool call.
 * `transcript_pipe`: the transfer of transcripts to a worker process.
 * `approvers`: the policy that follows the votes of a group of approvers.
+* `source_files`, `declared_files`, `surroundings`: the copy of a policy that a node or a test runs.
 * `settings`: the `[policy]` table of `config.toml`.
 * `draft`, `evaluation`: write a first policy file from recorded calls, and measure how well a policy judges them.
 * `samples/`: the policy files that `acp dev` ships, and a policy with traces on which to try `acp eval`.

@@ -31,7 +31,7 @@ from replication._util.limits import truncate_text
 from replication._util.ratelimit import RateLimiter
 from replication.consensus.approval import PERMIT
 from replication.policy.cel import short_text
-from replication.policy.errors import PolicyError
+from replication.policy.errors import DECLARE_FILES, PolicyError
 from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.permits import PROBE_NAME, PermitRequest
@@ -289,9 +289,9 @@ def import_function(entry: str, subject: str) -> Callable[[Any], object]:
         module = importlib.import_module(module_name)
     except BaseException as error:  # importing the operator's module can raise anything
         advice = {
-            ModuleNotFoundError: "Install the module on the node.",
+            ModuleNotFoundError: f"Install the module on the node. {DECLARE_FILES}",
             KeyError: "If that is an environment variable, set it and restart the node.",
-            FileNotFoundError: "A node runs a copy of the Python files, so give other files an absolute path.",
+            FileNotFoundError: DECLARE_FILES,
         }.get(type(error), "Correct the module.")
         raise PolicyError(
             f"{subject} cannot be imported: {type(error).__name__}{own_location(error)}: {short_text(error)}. {advice}"

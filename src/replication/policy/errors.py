@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from replication.errors import OperatorError
+
+UNDECLARED: Final = "a file that it needs may not have been copied"
+"""The cause that the summary of a failure names if a file or a module is missing."""
+
+DECLARE_FILES: Final = (
+    "A node gets only the imported modules and the declared files, so list any other in the module, as in "
+    'ACP_FILES = ["blocked.txt", "rules/*.py"], or under files in the policy file.'
+)
 
 
 class PolicyError(OperatorError, reason="POLICY_INVALID"):

@@ -9,19 +9,27 @@ directories of installed packages. They are never imported from cached bytecode,
 
 from __future__ import annotations
 
+import os
+import re
 import sys
 from collections.abc import Iterable, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
 from pathlib import Path
+from tempfile import gettempdir
 from types import CodeType, ModuleType
 from typing import Final
 
 from msgspec import Struct
 
+from replication.policy.errors import UNDECLARED
+
 MAX_SOURCE_BYTES: Final = 2 * 2**20
 """The total size of the pinned source. Further modules are imported like installed packages."""
+
+TEMPORARY_PREFIX: Final = "acp-copy-"
+"""The start of the name of a temporary directory, below which a copy has the same path as its source."""
 
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 
@@ -39,7 +47,7 @@ class _PinnedLoader(SourceFileLoader):
         self._source = module.source
 
     def get_code(self, fullname: str | None) -> CodeType:
-        return self.source_to_code(self._source, self.path)
+        return self.source_to_code(self._source, with_original_paths(self.path))  # Tracebacks show this path.
 
 
 class _PinningFinder(MetaPathFinder):
@@ -82,3 +90,17 @@ def pin_modules(modules: dict[str, Module], entries: Iterable[str]) -> None:
     """
     if packages := frozenset(entry.partition(":")[0].partition(".")[0] for entry in entries):
         sys.meta_path.insert(0, _PinningFinder(modules, packages))
+
+
+def with_original_paths(text: str) -> str:
+    """Return a text with the user's own files in place of those in a temporary copy."""
+    if TEMPORARY_PREFIX not in text:
+        return text
+    return re.sub(rf"{re.escape(str(Path(gettempdir(), TEMPORARY_PREFIX)))}\w+", "", text)
+
+
+def missing_file_cause(error: BaseException) -> str:
+    """Return the end of a failure's summary if an error can come from a file that stayed behind, or else nothing."""
+    path = error.filename if isinstance(error, FileNotFoundError) else None
+    is_beside = isinstance(path, str) and Path(os.path.realpath(path)).is_relative_to(os.path.realpath("."))
+    return f"; {UNDECLARED}" if is_beside or isinstance(error, ModuleNotFoundError) else ""

@@ -22,6 +22,9 @@ class PolicyKind(StrEnum):
 COPY_DIRECTORY: Final = "policy"
 """The name of the policy's copy in a node directory."""
 
+RECORD_FILE: Final = "policy-source.json"
+"""The name of the file beside that copy which records its last installation."""
+
 _APPROVER_KEYS: Final = ("group", "min_approvals", "min_rejections")
 
 

@@ -19,10 +19,9 @@ import msgspec
 from replication._util.files import read_file, write_file
 from replication._util.limits import truncate_text
 from replication.errors import OperatorError
-from replication.policy.settings import COPY_DIRECTORY
-from replication.policy.source_files import SourceFiles, read_copy
+from replication.policy.settings import COPY_DIRECTORY, RECORD_FILE
+from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
 
-RECORD_FILE: Final = "policy-source.json"
 MAX_RECORD_BYTES: Final = 2**20
 
 
@@ -80,8 +79,9 @@ def source_paths(node_dir: Path, policy_file: str | None) -> list[str]:
         return []
     is_directory = os.path.isdir(source)  # noqa: PTH112  # `Path.is_dir` can raise.
     pattern = source / "*.toml" if is_directory else source
-    # A single policy file may have another name in the copy, so only its Python modules are taken from the record.
-    paths = [pattern, *(pattern.parent / name for name in record.copied if is_directory or name.endswith(".py"))]
+    # A single policy file may have another name in the copy, so only its other files are taken from the record.
+    names = (name for name in record.copied if is_directory or "/" in name or not Path(name).match(POLICY_FILES))
+    paths = [pattern, *(pattern.parent / name for name in names)]
     return sorted({*map(os.path.normpath, paths), *map(os.path.realpath, paths)})
 
 
@@ -104,5 +104,5 @@ def record_source(node_dir: Path, source: SourceFiles) -> None:
     directory = node_dir.resolve().parent
     path = source.path.parent.resolve() / source.path.name  # The source itself may be a link that the user redirects.
     name = os.fspath(path.relative_to(directory) if path.is_relative_to(directory) else path)
-    record = SourceRecord(name, digests(source.copy), digests(read_copy(node_dir / COPY_DIRECTORY)))
+    record = SourceRecord(name, digests(source.copy), digests(read_copy(node_dir / COPY_DIRECTORY, source.copy)))
     write_file(node_dir / RECORD_FILE, msgspec.json.encode(record) + b"\n")

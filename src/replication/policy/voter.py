@@ -14,6 +14,7 @@ from typing import Final
 from replication._util.limits import truncate_text
 from replication.policy.cel import short_text
 from replication.policy.engine import ProposalInput, failed_evaluation, raised_evaluation
+from replication.policy.modules import missing_file_cause, with_original_paths
 from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
@@ -31,7 +32,7 @@ def call_voter(
     try:
         result = function(proposal)
     except BaseException as error:  # including SystemExit, to avoid restarting the worker
-        return raised_evaluation(error)
+        return _failure(error)
     return _await_vote(result) if inspect.isawaitable(result) else _evaluation_of(result)
 
 
@@ -39,7 +40,12 @@ async def _await_vote(pending: Awaitable[object]) -> Evaluation:
     try:
         return _evaluation_of(await pending)
     except Exception as error:
-        return raised_evaluation(error)
+        return _failure(error)
+
+
+def _failure(error: BaseException) -> Evaluation:
+    [raised] = raised_evaluation(error).diagnostics
+    return failed_evaluation(with_original_paths(raised.message), raised.summary + missing_file_cause(error))
 
 
 def _evaluation_of(result: object) -> Evaluation:

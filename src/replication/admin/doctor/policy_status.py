@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.api.messages.cluster import WITHHELD, PolicyInfo
+from replication.policy.errors import DECLARE_FILES, UNDECLARED
 
 MAX_NAME_CHARACTERS: Final = 40
 MAX_ERROR_CHARACTERS: Final = 600
@@ -65,10 +66,8 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
         problems.append(PolicyProblem("edit not active", message, "Run acp policy reload."))
     for error, ids in list(group_by_key((item.error, item.proposal_id) for item in policy.failed_votes).items())[:3]:
         others = f" and {len(ids) - 1} more" if ids[1:] else ""
-        advice = (
-            "Correct the policy and run acp policy reload, or restore the service that a voter function asks. The node "
-            "tries again while a proposal is open. To decide now, use acp vote."
-        )
+        fix = "Correct the policy and run acp policy reload, or restore the service that a voter function asks."
+        advice = f"{_fix_for(error, fix)} The node tries again while a proposal is open. To decide now, use acp vote."
         message = f"no vote on {ids[0]}{others}, because {describe_failure(error)}"
         problems.append(
             PolicyProblem("approval withheld", message, "Start or upgrade those voters, or withdraw the proposal.")
@@ -81,11 +80,15 @@ def policy_problems(policy: PolicyInfo) -> list[PolicyProblem]:
             f"{_clip(policy.last_error)}"
         )
         advice = "Correct the policy, check it with acp policy test, and run acp policy reload."
-        problems.append(PolicyProblem(ERRORS, message, advice))
+        problems.append(PolicyProblem(ERRORS, message, _fix_for(policy.last_error, advice)))
     if policy.restart_keys:
         message = f"the edit of {_clip(', '.join(policy.restart_keys))} in the configuration is not active"
         problems.append(PolicyProblem("restart needed", message, "Restart the node."))
     return problems
+
+
+def _fix_for(error: str, usual: str) -> str:
+    return f"{DECLARE_FILES} Then run acp policy reload." if error.endswith(UNDECLARED) else usual
 
 
 def failed_votes(policies: Mapping[str, PolicyInfo | None], proposal_id: str) -> dict[str, str]:

@@ -17,6 +17,9 @@ the restore commits that record itself (see `only_voter`).
 
 from __future__ import annotations
 
+import base64
+import json
+from contextlib import suppress
 from typing import Final
 
 from replication._util.codec import Number, TaggedStruct
@@ -27,6 +30,8 @@ SETTINGS_COPY: Final = "restored-settings/"
 PINS: Final = "pins.json"
 """The name under which a backup lists the keys that were pinned. No restore writes it."""
 
+_BINARY: Final = "\0base64:"
+
 
 class BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     """The first line of a backup file."""
@@ -35,3 +40,18 @@ class BackupHeader(TaggedStruct, frozen=True, tag="backup"):
     height: Number
     created_ms: Number
     checkpoint: Number = 0
+
+
+def stored_text(content: bytes) -> str:
+    """Return the string with which a backup stores a policy's file, which can be binary if a voter declares it."""
+    with suppress(UnicodeDecodeError):
+        text = content.decode()
+        # JSON takes six bytes for a control character, which could take the encrypted line past its limit.
+        if not text.startswith(_BINARY) and len(json.dumps(text)) <= 2 * len(content) + 2:
+            return text
+    return _BINARY + base64.b64encode(content).decode()
+
+
+def stored_content(text: str) -> bytes:
+    """Return the content of a file in a backup, given its string."""
+    return base64.b64decode(text.removeprefix(_BINARY)) if text.startswith(_BINARY) else text.encode()

@@ -29,7 +29,7 @@ from replication._util.errors import ConfigError, MalformedError
 from replication._util.files import locked_directory, sync_directory, unseal, write_file, write_private
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader
+from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader, stored_content
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError, PeerError, VerificationError
 from replication.node.errors import StoreDamagedError
@@ -190,7 +190,7 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
         files = _decrypt_files(file, line, encrypted, passphrase, []) if encrypted else {}
         # A forged backup could have other files, such as a shell's profile for root's home directory.
         contents = {
-            directory / name.removeprefix(SETTINGS_COPY): text.encode()
+            directory / name.removeprefix(SETTINGS_COPY): stored_content(text)
             for name, text in files.items()
             if name.startswith(SETTINGS_COPY) and name.split("/")[1] in (SETTINGS_FILE, COPY_DIRECTORY)
         }
@@ -312,7 +312,7 @@ def _restore(
             path = node_dir.path / name
             if not path.exists():  # Existing files may be newer than the backup.
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-                write_private(path, text.encode("utf-8"))
+                write_private(path, stored_content(text))
         voter = epoch.get(read_identity(node_dir.config).id)
         draft.replace(node_dir.ledger)
         sync_directory(node_dir.data)

@@ -24,7 +24,7 @@ from replication._util.files import atomic_write, read_file, seal, write_file
 from replication._util.limits import MAX_LINE_BYTES
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.errors import BackupError
-from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader
+from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader, stored_text
 from replication.admin.hosts.health import local_channel
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.errors import OperatorError
@@ -36,9 +36,8 @@ from replication.node.storage.archive_directory import read_contents
 from replication.node.storage.archives import list_archives
 from replication.node.storage.state_transfer import state_lines
 from replication.node.storage.store import Store
-from replication.policy.settings import COPY_DIRECTORY
+from replication.policy.settings import COPY_DIRECTORY, RECORD_FILE
 from replication.policy.source_files import SourceFiles
-from replication.policy.source_record import RECORD_FILE
 from replication.protocol.crypto.renewal_messages import ISSUER_FILE
 from replication.protocol.ordering.limits import FETCH_BYTES
 from replication.protocol.verify.genesis_file import EPOCHS_FILE
@@ -139,8 +138,9 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     )
     root = node_dir.path.absolute()
     inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
-    paths.update(node_dir.path / path for path in inputs if ".." not in path.parts and not (root / path).is_dir())
     texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
+    for path in (node_dir.path / path for path in inputs if ".." not in path.parts and not (root / path).is_dir()):
+        texts[path] = stored_text(read_file(path, MAX_LINE_BYTES, BackupError))
     # Use the certificate and key that were loaded together. During a renewal, the two files may not match.
     texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
     settings = {(root / name).resolve() for name in (node_dir.config.name, config.settings_file) if name}
@@ -154,17 +154,13 @@ def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str
     """Return a settings file with all of a node's tables, and the policy's files, by file name."""
     policy = replace(config.policy, file=config.policy.file and COPY_DIRECTORY)
     copy = {} if config.policy.file is None else SourceFiles.read(node_dir.path / config.policy.file).copy
-    files = {f"{COPY_DIRECTORY}/{name}": _decode_text(content, name) for name, content in copy.items()}
+    files = {f"{COPY_DIRECTORY}/{name}": stored_text(content) for name, content in copy.items()}
     return files | {SETTINGS_FILE: format_settings(replace(config, policy=policy, pinned_keys={}))}
 
 
 def _read_text(file: Path) -> str:
-    return _decode_text(read_file(file, MAX_LINE_BYTES, BackupError), file)
-
-
-def _decode_text(content: bytes, file: Path | str) -> str:
     try:
-        return content.decode("utf-8")
+        return read_file(file, MAX_LINE_BYTES, BackupError).decode("utf-8")
     except UnicodeDecodeError as error:
         raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
 

@@ -40,6 +40,7 @@ def policy_voters(policies: Sequence[str], scratch_dir: Path) -> list[EvaluatedV
             _with_absolute_file(settings),
             scratch_dir,
             PermitSettings().timeout_seconds,
+            is_source=True,
         )
         for number, settings in enumerate(parsed, 1)
     ]

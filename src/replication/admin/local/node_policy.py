@@ -13,11 +13,10 @@ the last policy that it accepted, but cannot restart.
 from __future__ import annotations
 
 import fcntl
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
@@ -44,10 +43,9 @@ from replication.node.storage.store import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.errors import PolicyError
 from replication.policy.file.policy import validate_policy
-from replication.policy.settings import COPY_DIRECTORY, PolicyKind, PolicySettings
-from replication.policy.source_files import SourceFiles, read_copy, write_copy
+from replication.policy.settings import COPY_DIRECTORY, RECORD_FILE, PolicyKind, PolicySettings
+from replication.policy.source_files import SourceFiles, read_copy, temporary_copy, write_copy
 from replication.policy.source_record import (
-    RECORD_FILE,
     digests,
     is_recorded_source,
     read_record,
@@ -86,16 +84,16 @@ class NodeReload:
     policy: PolicyInfo | None = None
     previous_digest: str = ""
     error: ReplicationError | None = None
-    source: Path | None = None
+    source: SourceFiles | None = None
     new_limits: tuple[str, ...] = ()
 
 
 class _Backup:
     """A snapshot of the node's files that an installation changes, for when the node rejects the new policy."""
 
-    def __init__(self, node_dir: NodeDirectory) -> None:
+    def __init__(self, node_dir: NodeDirectory, new_names: Iterable[str]) -> None:
         self._directory = node_dir.policy
-        self._copy = read_copy(node_dir.policy)
+        self._copy = read_copy(node_dir.policy, new_names)
         self._contents = {file: read_if_present(file) for file in (node_dir.path / RECORD_FILE, node_dir.config)}
 
     def restore(self) -> None:
@@ -142,12 +140,12 @@ class _Plan:
         if self.source is None:
             return False
         is_recorded = is_recorded_source(self.node_dir, self.source.path) and self.was_installed
-        return not is_recorded or read_copy(self.copy) != self.files
+        return not is_recorded or read_copy(self.copy, self.files) != self.files
 
     @property
     def overwrites_edit(self) -> bool:
         """Whether the copy has a file whose content comes neither from the last installation nor from this one."""
-        present = {} if self.source is None else read_copy(self.copy)
+        present = {} if self.source is None else read_copy(self.copy, self.files)
         known = {*read_record(self.node_dir).installed.items(), *digests(self.files).items()}
         return not known.issuperset(digests(present).items())
 
@@ -281,12 +279,8 @@ def require_loadable_copy(source: SourceFiles) -> None:
     """Raise `PolicyError` if a node could not load a copy of a source. Only Python functions need a worker."""
     if not validate_policy(source.texts).entries:
         return
-    with TemporaryDirectory() as copy:
-        write_copy(Path(copy), source.copy)
-        try:
-            require_loadable(PolicySettings(PolicyKind.FILE, copy))
-        except PolicyError as error:
-            raise PolicyError(str(error).replace(copy, str(source.directory))) from error
+    with temporary_copy(source) as copy:
+        require_loadable(PolicySettings(PolicyKind.FILE, str(copy)))
 
 
 def require_same_approvers(node_dir: Path, policy: PolicySettings) -> None:
@@ -410,7 +404,7 @@ def _install_and_reload(plan: _Plan, client: Client | None) -> NodeReload:
     """Install a policy on a running node and reload it. Unless that succeeds, the node's files stay as they were."""
     result = NodeReload(plan.current.id)
     if client is not None and _may_run(plan.node_dir):
-        backup = _Backup(NodeDirectory(plan.node_dir)) if plan.changes_files else None
+        backup = _Backup(NodeDirectory(plan.node_dir), plan.files) if plan.changes_files else None
         try:
             plan.install()
             result = _reload_node(client, plan.current.id)
@@ -418,8 +412,7 @@ def _install_and_reload(plan: _Plan, client: Client | None) -> NodeReload:
             if result.policy is None and backup is not None:
                 backup.restore()
     is_stopped = result.error is not None and _is_unanswered(result.error) and running_pid(plan.node_dir) is None
-    source = None if plan.source is None else plan.source.path
-    return replace(result, source=source, error=None if is_stopped else result.error)
+    return replace(result, source=plan.source, error=None if is_stopped else result.error)
 
 
 def _may_run(node_dir: Path) -> bool:

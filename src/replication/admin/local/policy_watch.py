@@ -51,7 +51,8 @@ class PolicyWatch:
             raise PolicyError(reading)
         for file in read_record(self._node_dir).edits(reading):
             content = reading.contents.get(file)
-            if content is not None and not content.strip() and file.name != "__init__.py":
+            is_data = file in reading.declared and file.suffix != ".py"  # It may have no syntax for a comment.
+            if content is not None and not content.strip() and file.name != "__init__.py" and not is_data:
                 raise PolicyError(f"{file} is empty. If that is intended, add a comment to the file.")
         return reading
 

@@ -19,6 +19,7 @@ import typer
 
 from replication._util.plural import pluralize
 from replication.admin.doctor.policy_status import describe_new_limits
+from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.evaluated_voters import node_voter, policy_voters
 from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
@@ -141,7 +142,8 @@ def run_policy_test(
                 new_limits = [limit.name for limit in Limits(tested.policy_set).enforced if limit.id not in counted]
                 cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or node_dir))
         results = _evaluate(tested, cases)
-    return _report(name, results, [rule for file in tested.policy_set.files for rule in _rules_in(file)], new_limits)
+    rules = [rule for file in tested.policy_set.files for rule in _rules_in(file)]
+    return _report(name, results, rules, new_limits, CopiedFiles.of(tested.source))
 
 
 def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[EvaluatedVoter, VotingRules]:
@@ -166,7 +168,10 @@ def _test_files(path: Path | None) -> list[LoadedFile]:
 def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]:
     """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
     results = []
-    with policy_evaluator(voter.settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as evaluate:
+    with (
+        voter.as_on_a_node() as settings,
+        policy_evaluator(settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as evaluate,
+    ):
         for case in cases:
             evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
             results.append(
@@ -255,7 +260,11 @@ def _case_from_proposal(
 
 
 def _report(
-    voter: str, results: Sequence[_TestResult], rules: Sequence[_RuleCoverage], new_limits: Sequence[str]
+    voter: str,
+    results: Sequence[_TestResult],
+    rules: Sequence[_RuleCoverage],
+    new_limits: Sequence[str],
+    files: CopiedFiles,
 ) -> CommandResult:
     unused = [rule for rule in rules if not any(rule.location in result.evaluation.rules for result in results)]
     unconverted = [rule for rule in rules if has_unconverted_arithmetic(rule.when)]
@@ -269,6 +278,7 @@ def _report(
         "new_limits": new_limits,
         "failed": failed,
         "differing": differing,
+        **asdict(files),
     }
     summary = f"{len(results) - failed} of {pluralize(len(results), 'test')} passed."
     if differing:
@@ -283,6 +293,7 @@ def _report(
             unconverted,
         ),
         messages=[
+            *files.describe(),
             summary if results else "The policy loads, and has no tests. To add one, write a [[test]] table.",
             *describe_new_limits(new_limits),
         ],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Annotated
 
@@ -15,6 +15,7 @@ from replication.admin.doctor.policy_status import (
     policy_problems,
     short_digest,
 )
+from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.node_policy import (
     NodeReload,
     PolicyChange,
@@ -39,10 +40,10 @@ def reload(
     """Activate an edited policy without a restart.
 
     Each node loads the new policy first, and keeps its old policy if that fails. No permit request is lost. A reload
-    covers the policy files, Python modules, and the [policy] table of the node's settings.
+    covers the policy files, their Python modules and declared files, and the [policy] table of the node's settings.
 
     In a cluster on this machine, edit the file or directory that you passed to --policy, or else policy.toml in the
-    cluster directory. The command copies the files and their Python modules to every node, or only to --node. To switch
+    cluster directory. The command copies the files to every node, or only to --node, and lists them. To switch
     to another policy, specify --policy or --approvers. The cluster keeps that choice.
 
     With sudo or --node-dir, or for a node on another host, the node reads its own files. It accepts the command only
@@ -86,6 +87,7 @@ def _selected_node_dirs(options: ConnectionOptions) -> list[Path]:
 
 
 def _report(results: Sequence[NodeReload]) -> CommandResult:
+    listings = [CopiedFiles.of(result.source) for result in results]
     document = [
         {
             "node": result.node,
@@ -93,10 +95,11 @@ def _report(results: Sequence[NodeReload]) -> CommandResult:
             "policy": result.policy,
             "previous_digest": result.previous_digest,
             "new_limits": result.new_limits,
-            "source": result.source,
+            "source": result.source and result.source.path,
+            **asdict(listing),
             "error": result.error and str(result.error),
         }
-        for result in results
+        for result, listing in zip(results, listings, strict=True)
     ]
     rows = [
         (
@@ -104,7 +107,7 @@ def _report(results: Sequence[NodeReload]) -> CommandResult:
             _outcome(result),
             result.policy and describe_policy(result.policy),
             result.policy and short_digest(result.policy),
-            "" if result.error else result.source or "the node's own files",
+            "" if result.error else result.source.path if result.source else "the node's own files",
         )
         for result in results
     ]
@@ -113,7 +116,7 @@ def _report(results: Sequence[NodeReload]) -> CommandResult:
     return CommandResult(
         document,
         table("", ("voter", "result", "policy", "digest", "from"), rows),
-        messages=_describe(results),
+        messages=[*(line for listing in dict.fromkeys(listings) for line in listing.describe()), *_describe(results)],
         code=codes[0] if codes else ExitCode.OK if is_any_running else ExitCode.UNAVAILABLE,
     )
 

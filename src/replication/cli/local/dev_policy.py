@@ -19,6 +19,7 @@ from agent_consensus.formats.escape import concat
 from replication._util.shell import shell_quote
 from replication.admin.doctor.policy_status import describe_new_limits
 from replication.admin.enrollment.provision import list_node_dirs
+from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy, followed_source
 from replication.admin.local.policy_watch import POLL_SECONDS, PolicyWatch
 from replication.api.client import AsyncClient, Client, ClientConfig
@@ -76,6 +77,7 @@ def _reload(directory: Path, saved: SourceFiles, client: Client) -> list[str]:
     shadow_agents = sorted({agent for result in results if result.policy for agent in result.policy.shadow_agents})
     return [
         f"The policy {saved.path} is active.",
+        *(CopiedFiles.of(saved).describe() if saved.modules or saved.declared else ()),
         *describe_new_limits(name for result in results for name in result.new_limits),
         *warn_of_shadow_mode(shadow_agents),
         *(f"POLICY NOT RELOADED on {node}: {error}" for node, error in errors.items()),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -11,6 +12,7 @@ import typer
 from replication._util.addresses import is_loopback, split_address
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy, provision_cluster
+from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.known_clusters import remember
 from replication.admin.local.node_policy import require_loadable_copy
 from replication.admin.local.rules_file import read_founding_options
@@ -52,7 +54,8 @@ def init(
     certificates. All private keys are generated on this machine. To generate each node's keys on its own host, use `acp
     admin issuer create` and `acp join`.
 
-    The default policy is manual. With --policy, each node gets a copy of the policy files and their Python modules.
+    The default policy is manual. With --policy, each node gets a copy of the policy files, their Python
+    modules and the files that they declare.
 
     Examples:
         acp init cluster
@@ -60,8 +63,9 @@ def init(
     """
     voting_rules, predecessor = read_founding_options(rules, recovery)
     settings = parse_policy(policy or "manual", approvers)
-    if settings.file is not None and not hosts:  # Other hosts may have packages that this machine lacks.
-        require_loadable_copy(SourceFiles.read(Path(settings.file)))
+    source = None if settings.file is None else SourceFiles.read(Path(settings.file))
+    if source is not None and not hosts:  # Other hosts may have packages that this machine lacks.
+        require_loadable_copy(source)
     genesis = provision_cluster(
         directory,
         nodes=nodes,
@@ -79,8 +83,9 @@ def init(
     if metrics:
         for voter, node_dir in zip(voters, list_node_dirs(directory), strict=True):
             voter["metrics"] = read_config(node_dir / "config.toml").monitoring.listen
-    document = {"cluster_id": genesis.cluster, "directory": directory, "voters": voters}
-    return CommandResult(document, messages=_describe_new_cluster(directory, genesis, voters))
+    files = CopiedFiles.of(source)
+    document = {"cluster_id": genesis.cluster, "directory": directory, "voters": voters, **asdict(files)}
+    return CommandResult(document, messages=[*files.describe(), *_describe_new_cluster(directory, genesis, voters)])
 
 
 def _describe_new_cluster(directory: Path, genesis: Genesis, voters: Sequence[Mapping[str, str]]) -> Iterator[str]:

@@ -13,6 +13,7 @@ import asyncio
 import time
 from collections.abc import Coroutine, Iterable, Iterator
 from contextlib import nullcontext, suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -23,6 +24,7 @@ from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir, renew_expiring
 from replication.admin.enrollment.provision import list_node_dirs, list_process_dirs, parse_policy, provision_cluster
+from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.default_policy import ENFORCING_FILE, SHADOW_FILE, staged_default
 from replication.admin.local.dev_directory import CLUSTER_NAME, is_development
 from replication.admin.local.known_clusters import remember
@@ -101,7 +103,7 @@ def up(
         acp up --dir cluster --nodes 7 --policy policies --detach
         acp up --dir cluster --policy policy.toml --approvers oncall:2:1 --rules rules.toml
     """
-    prepare_cluster(directory, policy, approvers, rules, nodes=nodes, base_port=base_port)
+    files = prepare_cluster(directory, policy, approvers, rules, nodes=nodes, base_port=base_port)
     cluster = LocalCluster(list_process_dirs(directory), is_attached=not detach)
     with StoppableRunner() as runner:
         try:
@@ -116,6 +118,7 @@ def up(
             "directory": directory,
             "started": pids,
             "sidecar": sidecar_address(directory),
+            **asdict(files),
         }
         nodes_started = sum(not is_gate(node_dir) for node_dir in started)
         yield CommandResult(document, messages=_describe_running_cluster(directory, status, nodes_started, detach))
@@ -132,23 +135,32 @@ def prepare_cluster(
     name: str = "agent-consensus",
     nodes: int | None = None,
     base_port: int | None = None,
-) -> None:
-    """Create the cluster that the options of `acp up` describe, or apply the options to the existing cluster."""
+) -> CopiedFiles:
+    """Create the cluster that the options of `acp up` describe, or apply the options to the existing cluster.
+
+    Returns:
+        The files that were copied to the nodes.
+    """
     with interruptible():
         if (directory / "genesis.json").exists():
             _require_same_cluster(directory, nodes, rules, base_port)
-            _update_policy(directory, policy, approvers)
+            source = _update_policy(directory, policy, approvers)
         else:
             # `CLUSTER_NAME` marks a cluster of `acp dev`, whose default policy stops no call.
             default = SHADOW_FILE if name == CLUSTER_NAME else ENFORCING_FILE
             with nullcontext(policy) if policy else staged_default(directory, default) as chosen:
-                _create(directory, name, nodes, parse_policy(str(chosen), approvers), read_rules(rules), base_port)
+                settings = parse_policy(str(chosen), approvers)
+                source = _create(directory, name, nodes, settings, read_rules(rules), base_port)
             if name == CLUSTER_NAME:  # This adds the policies of the sample agents.
                 _require_success(apply_cluster_policy(directory, list_node_dirs(directory), PolicyChange()))
             elif not policy:
                 note(f"The voters enforce {directory / default.name}. To change it, edit it and run: acp policy reload")
         remember(directory)
+    files = CopiedFiles.of(source)
+    for line in files.describe():
+        note(line)
     _renew_certificates(directory)
+    return files
 
 
 async def wait_for_cluster(directory: Path, cluster: LocalCluster, seconds: float) -> ClusterStatus:
@@ -194,12 +206,14 @@ def _is_ahead(gate: Gate) -> bool:
 
 def _create(
     directory: Path, name: str, nodes: int | None, policy: PolicySettings, rules: ClusterRules, base_port: int | None
-) -> None:
-    if policy.file is not None:
-        require_loadable_copy(SourceFiles.read(Path(policy.file)))  # An invalid policy leaves no cluster behind.
+) -> SourceFiles | None:
+    source = None if policy.file is None else SourceFiles.read(Path(policy.file))
+    if source is not None:
+        require_loadable_copy(source)  # An invalid policy leaves no cluster behind.
     count = 4 if nodes is None else nodes
     provision_cluster(directory, name=name, nodes=count, policy=policy, rules=rules, base_port=base_port)
     note(f"Created a new cluster in {directory}.")
+    return source
 
 
 def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None, base_port: int | None) -> None:
@@ -223,7 +237,7 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
         )
 
 
-def _update_policy(directory: Path, policy: str, approvers: str) -> None:
+def _update_policy(directory: Path, policy: str, approvers: str) -> SourceFiles | None:
     """Install the requested policy, or the edits of the cluster's policy file, on the nodes that lack them."""
     node_dirs = list_node_dirs(directory)
     if policy or approvers:
@@ -234,9 +248,10 @@ def _update_policy(directory: Path, policy: str, approvers: str) -> None:
         node_dirs = [node_dir for node_dir in node_dirs if (source := followed_source(node_dir)) and source.exists()]
     results = apply_cluster_policy(directory, node_dirs, PolicyChange(policy, approvers), only_changes=True)
     if installed := [result for result in results if result.error is None]:
-        name = installed[0].source or policy
+        name = installed[0].source.path if installed[0].source else policy
         note(f"Installed the policy {name} on {', '.join(result.node for result in installed)}.")
     _require_success(results)
+    return installed[0].source if installed else None
 
 
 def _require_success(results: Iterable[NodeReload]) -> None:

@@ -80,6 +80,8 @@ class ActivePolicy:
                 worker.sibling(config.permits.timeout_seconds) for _ in range(config.permits.workers)
             ]
         self.policy_set = None if self.proposal_worker is None else self.proposal_worker.policy_set
+        self._declared = self._read_declared(with_voter=True)
+        self._declared_by_checks = self._read_declared(with_voter=False)
         self.approvers = approver_policy_of(settings, self.policy_set)
         self._index_bytes = memory.index_bytes
         self._loading: asyncio.Future[None] | None = None
@@ -87,6 +89,14 @@ class ActivePolicy:
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
         self._info = PolicyInfo(settings.kind)
+
+    def _read_declared(self, *, with_voter: bool) -> dict[str, str]:
+        """Return the digest of each declared file, by its name in the policy's directory."""
+        worker = self.proposal_worker
+        if worker is None or not worker.policy_set.entries:
+            return {}
+        source = SourceFiles.of(Path(worker.name), worker.texts, with_voter=with_voter)
+        return digests({source.name_of(file): content for file, content in source.declared.items()})
 
     async def start(self) -> None:
         """Load the policy in as few workers as its validation needs. The other workers start on demand.
@@ -160,6 +170,8 @@ class ActivePolicy:
         files = {Path(path): text.encode() for path, text in worker.texts.items() if not is_voter_file(Path(path))}
         files |= {Path(module.path): module.source for module in worker.modules.values()}
         yield from (path for path, content in files.items() if _content_of(path) != content)
+        if self._declared:
+            yield from self._edited_declared_files(worker)
         if self.settings.file:
             with suppress(OSError):
                 yield from sorted(set((self._node_dir / self.settings.file).glob(POLICY_FILES)) - files.keys())
@@ -168,6 +180,13 @@ class ActivePolicy:
         if source is not None and os.path.exists(source):  # noqa: PTH110  # `Path.exists` can raise.
             reading = _read_source(source)
             yield from [source] if reading is None else record.edits(reading)
+
+    def _edited_declared_files(self, worker: PolicyProcess) -> list[Path]:
+        try:
+            edits = self._read_declared(with_voter=True).items() ^ self._declared.items()
+        except PolicyError:  # A declaration no longer holds, so the node could not restart.
+            return [Path(worker.name)]
+        return [worker.policy_set.files[0].directory / name for name in sorted(dict(edits))]
 
     def source_error(self) -> str:
         """Return the error with which `acp policy reload` rejected the current source, or an empty string."""
@@ -215,6 +234,7 @@ class ActivePolicy:
         if (worker := self.proposal_worker) is not None:
             parts.append(worker.policy_set.digest)
             parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})
+            parts += sorted((self._declared if voter else self._declared_by_checks).items())
         return sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:12]
 
 

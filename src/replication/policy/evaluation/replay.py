@@ -14,7 +14,7 @@ import secrets
 import time
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from msgspec import Raw
@@ -134,7 +134,8 @@ async def replay(
     async with AsyncExitStack() as stack:
         for behavior, voter in zip(behaviors, voters, strict=True):
             if behavior not in policies:
-                policies[behavior] = await stack.enter_async_context(_RunningPolicy(voter))
+                running = replace(voter, settings=stack.enter_context(voter.as_on_a_node()))
+                policies[behavior] = await stack.enter_async_context(_RunningPolicy(running))
         async with asyncio.TaskGroup() as group:
             for policy in policies.values():
                 group.create_task(policy.evaluate_all(valid_calls, advance))

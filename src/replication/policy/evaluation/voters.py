@@ -6,14 +6,16 @@ chooses one from the voters' files.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
-from dataclasses import dataclass
+from collections.abc import Hashable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
 from replication.policy.evaluation.traces import DEFAULT_AGENT
 from replication.policy.file import loading
 from replication.policy.settings import PolicyKind, PolicySettings
+from replication.policy.source_files import SourceFiles, temporary_copy
 
 
 @dataclass(frozen=True)
@@ -24,6 +26,7 @@ class EvaluatedVoter:
         description: The policy as reports name it.
         node_dir: The directory that contains the policy's files, and that the paths check protects.
         timeout_seconds: The longest time that the policy may take for one call.
+        is_source: Whether the settings name the user's own files, of which a node would run a copy.
     """
 
     name: str
@@ -31,6 +34,21 @@ class EvaluatedVoter:
     settings: PolicySettings
     node_dir: Path
     timeout_seconds: float
+    is_source: bool = False
+
+    @cached_property
+    def source(self) -> SourceFiles | None:
+        """The files that a node would get, or None if the voter runs its files where they are."""
+        return SourceFiles.read(Path(self.settings.file)) if self.is_source and self.settings.file else None
+
+    @contextmanager
+    def as_on_a_node(self) -> Iterator[PolicySettings]:
+        """Yield the settings with which a worker runs the same files as the voter's node."""
+        if self.source is None or not self.policy_set.entries:
+            yield self.settings
+        else:
+            with temporary_copy(self.source) as copy:
+                yield replace(self.settings, file=str(copy))
 
     @cached_property
     def policy_set(self) -> loading.PolicySet:

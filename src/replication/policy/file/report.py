@@ -21,6 +21,7 @@ from replication.policy.checks.labels import Labels
 from replication.policy.checks.origin.check import Origins
 from replication.policy.checks.origin.passages import quote_sources
 from replication.policy.engine import own_location
+from replication.policy.modules import missing_file_cause, with_original_paths
 from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.secrets import mask_text
 
@@ -87,7 +88,8 @@ class Report:
         summary = (
             failure + location if (location := own_location(error)) else f"the {name} check raised {describe(error)}"
         )
-        self.diagnostics.append(Diagnostic(None, f"{failure}: {short_text(error)}", summary=summary))
+        message = with_original_paths(f"{failure}: {short_text(error)}")
+        self.diagnostics.append(Diagnostic(None, message, summary=summary + missing_file_cause(error)))
 
     @property
     def answer(self) -> Answer:
