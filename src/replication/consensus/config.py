@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import sys
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from fractions import Fraction
+from typing import Any, Self
 
+from replication._util.codec import from_builtins
 from replication.consensus.approval import DEFAULT_APPROVAL_RULES, ApprovalRules
+from replication.consensus.holds import RELEASE
 from replication.consensus.rules import VotingRules, require_share
 from replication.errors import InvalidConfigError, short_repr
 
@@ -54,6 +58,23 @@ class ConsensusConfig:
         if not isinstance(self.approval, ApprovalRules):
             raise InvalidConfigError(f"approval must be ApprovalRules, got {short_repr(self.approval)}")
         self.rules()
+
+    @classmethod
+    def for_cluster(cls, approval: Mapping[str, Any] | None = None, **settings: Any) -> Self:
+        """Return the configuration with which a session counts votes as a cluster does, where a release is critical.
+
+        Args:
+            approval: The `approval` table of the cluster's voting rules, as parsed from TOML or JSON.
+            **settings: The other attributes, for voting rules that differ from the defaults.
+
+        Raises:
+            InvalidConfigError: A setting is invalid, or `approval` has an unknown key.
+        """
+        try:
+            rules = from_builtins({} if approval is None else approval, ApprovalRules)
+        except ValueError as error:
+            raise InvalidConfigError(f"approval is invalid: {error}") from error
+        return cls(approval=replace(rules, critical_actions=rules.critical_actions | {RELEASE}), **settings)
 
     def rules(self) -> VotingRules:
         """Return this configuration as `VotingRules`, with the quorum and thresholds as exact fractions."""

@@ -130,8 +130,8 @@ def find_shared_dissent(proposals: Iterable[Mapping[str, str]]) -> SharedDissent
     if count < MIN_PROPOSALS:
         return SharedDissent(
             count,
-            f"The test needs {MIN_PROPOSALS} proposals that at least {MIN_VOTERS} voters approved or rejected without "
-            f"a tie, and has {count}. Among fewer voters, two are never a minority.",
+            f"The test needs {MIN_PROPOSALS} proposals on which {MIN_VOTERS} or more voters approved or rejected "
+            f"without a tie, and found {count}.",
         )
     voters = sorted({voter for group in by_split.values() for votes in group for voter in votes})
     sides = {split: _Sides(split.majority, group, voters) for split, group in sorted(by_split.items())}

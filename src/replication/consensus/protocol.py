@@ -379,9 +379,9 @@ class ConsensusProtocol(VotingSession):
         if type(now) is not float or not abs(now) <= MAX_INTEGER:
             now = _clock_reading(now)
         while self._expiries and now > self._expiries[0][0]:
-            _, _, proposal_id = heapq.heappop(self._expiries)
-            if proposal_id in self._polls:
+            if (proposal_id := self._expiries[0][2]) in self._polls:
                 self._close(self._proposals[proposal_id], now, ProposalStatus.EXPIRED)
+            heapq.heappop(self._expiries)
         return now
 
     def _close(self, proposal: Proposal, now: float, status: ProposalStatus) -> TallyResult:

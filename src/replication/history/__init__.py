@@ -4,6 +4,7 @@ The ledger decides what an entry does, so this package uses the ledger's functio
 and a property test compares the two. Nothing here prints: a function that can skip a file takes a `warn` function.
 
 * `summary`: what became of each proposal, and how each voter took part.
+* `labels`: reads the file that says which vote was right on each proposal.
 * `selection`: the filters by agent, action and time.
 * `report_sources`, `rehash`: gather the verified entries for a summary from a node, exports and archives.
 * `collector`, `scratch`: keep those entries and the summary on disk.

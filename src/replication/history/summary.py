@@ -17,6 +17,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from math import ceil
 from statistics import median_high
 from typing import Any, Final
 
@@ -24,6 +25,7 @@ from replication._util.errors import MalformedError
 from replication._util.limits import parse_proposal_id
 from replication.consensus.analysis import BLOC_PROPOSALS, BLOC_THRESHOLD, AgreementCounts, find_blocs
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
+from replication.consensus.dissent import SharedDissent, find_shared_dissent
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, VoteValue
 from replication.errors import ResponseError
@@ -32,6 +34,7 @@ from replication.history.entries import read_change
 from replication.history.scratch import DiskMap
 from replication.history.selection import ProposalFilter
 from replication.protocol.errors import ChangeError
+from replication.protocol.ledger.governance import poll_for
 from replication.protocol.schema.approvers import Approval, DeviceSigned, EnrollApprover, RemoveDevice
 from replication.protocol.schema.audit_chain import ApprovedChange, CommittedBallot, Entry, Equivocation
 from replication.protocol.schema.ballots import InclusionProof
@@ -44,12 +47,16 @@ from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tally import Tally, TallyCause
 from replication.protocol.schema.tool_calls.grants import GrantScope
+from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 
 PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open")
 """The states that a proposal can have in a report."""
 
 MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
 """The maximum number of current and former voters in a report. Comparing their votes costs O(n²)."""
+
+_UNANSWERED: Final = (TallyCause.WINDOW, TallyCause.EXPIRED, TallyCause.CLOSED, TallyCause.WITHDRAWN)
+"""The causes that end a wait for votes. With any other cause, the votes sufficed, or the question had become moot."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +107,7 @@ class ProposalHistory:
         tool: The tool of a call or a grant.
         voters: The voters at the time of the tally.
         late_voters: The voters whose votes came after the tally.
+        absent_when_needed: The voters whose missing vote could have changed the decision, or still can.
         delays_ms: The time from the proposal's block to the block of each voter's first vote, by voter.
         replay: What only the replay needs.
     """
@@ -135,6 +143,7 @@ class ProposalHistory:
     tool: str = ""
     voters: tuple[str, ...] = ()
     late_voters: tuple[str, ...] = ()
+    absent_when_needed: tuple[str, ...] = ()
     delays_ms: dict[str, int] = field(default_factory=dict)
     replay: ReplayNotes = field(default_factory=ReplayNotes, compare=False)
 
@@ -149,6 +158,19 @@ class ProposalHistory:
         """Forget the vote of a voter or "@approver" whose key the cluster has dropped."""
         for by_name in self.votes, self.approvals, self.reasons, self.votes_requested_by:
             by_name.pop(name, None)
+
+    def is_wrong(self, right_vote: VoteValue) -> bool:
+        """Return whether the cluster approved what it should have rejected, or failed to approve what it should have.
+
+        A proposal that is open, or that another decision has made moot, is not wrong.
+        """
+        if self.state == "approved":
+            return right_vote is VoteValue.REJECT
+        return right_vote is VoteValue.APPROVE and self.cause in (TallyCause.SETTLED, *_UNANSWERED)
+
+    def wrong_voters(self, right_vote: VoteValue) -> list[str]:
+        """Return the voters that cast the opposite vote, in time or late."""
+        return [voter for voter, vote in self.votes.items() if vote not in (right_vote, VoteValue.ABSTAIN)]
 
     @property
     def duration_ms(self) -> int | None:
@@ -203,6 +225,7 @@ class Participation:
         eligible: The number of decided proposals on which the voter could vote.
         votes: The number of counted votes, by value.
         with_outcome: The number of votes that matched the decision.
+        absent_when_needed: The number of proposals, open ones included, that the voter's missing vote could change.
         delays_ms: The time from each proposal's block to the block of the voter's first vote on it.
     """
 
@@ -211,6 +234,7 @@ class Participation:
     eligible: int = 0
     votes: Counter[VoteValue] = field(default_factory=Counter)
     with_outcome: int = 0
+    absent_when_needed: int = 0
     delays_ms: list[int] = field(default_factory=list)
 
     @property
@@ -222,6 +246,11 @@ class Participation:
     def median_delay_ms(self) -> int | None:
         """The median time from a proposal's block to the block of this voter's first vote."""
         return median_high(self.delays_ms) if self.delays_ms else None
+
+    @property
+    def p95_delay_ms(self) -> int | None:
+        """The shortest time within which the voter cast 95% of its votes, late votes included."""
+        return sorted(self.delays_ms)[ceil(len(self.delays_ms) * 95 / 100) - 1] if self.delays_ms else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -267,11 +296,15 @@ class ReportData:
         """The current and former voters, in the order in which they joined."""
         self.approvers: dict[str, None] = {}
         """The "@name" of each approver who has voted."""
+        self.last_proposal = 0
+        """The highest proposal number in the entries, whether or not the report covers it."""
         self._unbroken = 0
         """The sequence number of the first entry after the last hole."""
         self._faulty: set[str] = set()
         self._open: dict[str, Proposal] = {}
         """The signed proposals whose tally has not come yet, by ID."""
+        self._rules: dict[str, ClusterRules] = {}
+        """The voting rules under which each of those proposals was made."""
         self._proposals = DiskMap[int, ProposalHistory]()
         self._terminated = DiskMap[str, str]()
         """The ID of the terminate proposal that is in force, or an empty string, by target."""
@@ -279,6 +312,8 @@ class ReportData:
             self._apply(entry, epoch, is_newest=is_newest)
             self._proposals.trim()
             self._terminated.trim()
+        for proposal_id in self._open:
+            self._find_absent(self._proposal(proposal_id))
         self._proposals.trim(0)
 
     def selected(self) -> Iterator[ProposalHistory]:
@@ -310,6 +345,8 @@ class ReportData:
                 if value := history.votes.get(name):
                     voters[name].votes[value] += 1
                     voters[name].with_outcome += value is outcome
+            for name in history.absent_when_needed:
+                voters[name].absent_when_needed += 1
             for name, delay_ms in history.delays_ms.items():
                 voters[name].delays_ms.append(delay_ms)
         return tuple(voters.values())
@@ -342,6 +379,11 @@ class ReportData:
         }
         return find_blocs(comparable_rates, BLOC_THRESHOLD)[0]
 
+    @cached_property
+    def shared_dissent(self) -> SharedDissent:
+        """The voters that vote against the majority together, by their counted and late votes."""
+        return find_shared_dissent(history.votes for history in self.proposals)
+
     def count(self, state: str) -> int:
         """Return the number of proposals in a given state."""
         return sum(history.state == state for history in self.proposals)
@@ -369,6 +411,7 @@ class ReportData:
         match entry.data:
             case InclusionProof(item=Proposal() as proposal):
                 self._open[entry.proposal_id] = proposal
+                self._rules[entry.proposal_id] = self.epoch.rules
                 history = self._mention(entry.proposal_id)
                 history.describe(proposal)
                 history.proposed_ms, history.sequence = entry.time_ms, entry.sequence
@@ -377,6 +420,9 @@ class ReportData:
                 self._apply_votes(entry, cast)
             case Tally() as tally:
                 history = self._apply_tally(entry, tally)
+                if tally.cause in _UNANSWERED and history.id in self._open:
+                    self._find_absent(history)
+                self._rules.pop(history.id, None)
                 if (signed_proposal := self._open.pop(history.id, None)) and tally.decision == Decision.APPROVED:
                     self._apply_approval(history, signed_proposal)
             case Signed(record=Receipt() as receipt) as signed:
@@ -410,6 +456,7 @@ class ReportData:
 
     def _proposal(self, proposal_id: str) -> ProposalHistory:
         number = parse_proposal_id(proposal_id)
+        self.last_proposal = max(self.last_proposal, number)
         history = self._proposals[number] = self._proposals.get(number) or ProposalHistory(proposal_id)
         return history
 
@@ -460,6 +507,18 @@ class ReportData:
             value = VoteValue.ABSTAIN if voter in tally.excluded else _parse_vote(entry, counted.value)
             history.votes[self._voter(voter)] = value
         return history
+
+    def _find_absent(self, history: ProposalHistory) -> None:
+        """Record which voters a proposal is waiting for. Until an approver answers a tool call, it waits for none."""
+        if ruled_as(history.action) == PERMIT and not history.approvals:
+            return
+        poll = poll_for(self._open[history.id], self.epoch, self._rules[history.id])
+        poll.approvers = {name: VoteValue(value) for name, value in history.approvals.items()}
+        for voter in self.epoch.ids:
+            if voter in history.votes or voter in self._faulty:
+                poll.cast(voter, history.votes.get(voter, VoteValue.ABSTAIN))
+        absent = (voter for voter in self.epoch.ids if voter not in poll.votes)
+        history.absent_when_needed = tuple(filter(poll.is_needed, absent))
 
     def _apply_approval(self, history: ProposalHistory, proposal: Proposal) -> None:
         # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.

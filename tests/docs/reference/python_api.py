@@ -36,6 +36,50 @@ _OBVIOUS = re.compile(
 )
 """The descriptions of a parameter that only repeat its name, or what the description of its class says."""
 
+_LIKE_A_CLUSTER = """\
+## Count votes as a cluster does
+
+The library and a cluster count with the same code, but their rules for a release differ. In a cluster, a release is
+critical, so that ending a hold takes at least as many approvals as imposing one. By default, the library takes it for
+an ordinary action. With [`ConsensusConfig.for_cluster`](#consensusconfigfor_cluster), the same votes lead to the same
+decision in both:
+
+```python
+from replication.consensus import ConsensusConfig, ConsensusProtocol
+
+votes = {"anna": "approve", "ben": "approve", "cleo": "reject", "dan": "abstain"}
+for config in ConsensusConfig(), ConsensusConfig.for_cluster():
+    session = ConsensusProtocol(list(votes), config=config)
+    proposal_id = session.propose("anna", "release", "agent-7")
+    for voter, value in votes.items():
+        session.vote(proposal_id, voter, value)
+    print(session.tally(proposal_id).decision)
+```
+
+```text
+approved
+rejected
+```
+
+If your cluster has its own voting rules, pass them too, as in
+`ConsensusConfig.for_cluster({"critical_actions": ["restrict"]}, majority_threshold=3 / 5)`, and give the session the
+voters' weights. These differences remain:
+
+| | Library | Cluster |
+|---|---|---|
+| End of voting | When you call `tally` | As soon as no further vote can change the decision, or when the voting window \
+ends. Later votes are recorded but not counted, so the counts can be lower, and a changed vote can come too late. |
+| Expiry | Never, by default | After a week at most |
+| Custom actions | Any valid name | Only those that the voting rules name |
+| `governance`, `permit`, `grant` | Ordinary custom actions | Reserved for changes of the cluster and for tool calls, \
+and always critical |
+| Target of a hold or a release | Optional | Required, and an agent's name or `*` |
+| Decisions that affect others | None | A release cancels the open holds that it covers. |
+| Approvers in a group | Cannot vote, so only the group's voters count | Sign their own approvals |
+| A voter that signs contradictory statements | Cannot occur | Counts as abstaining |
+| Open proposals | 10 by default | A quota for each voter |
+| Evidence | Any size. Integers beyond ±(2^53 - 1) are refused. | At most 64 KiB. Such integers become strings. |"""
+
 
 def render() -> Iterator[str]:
     """Yield the paragraphs of the reference of the cluster's API."""
@@ -83,6 +127,7 @@ def render_consensus() -> Iterator[str]:
         "exceptions are in [`replication.errors`](python-api.md#replicationerrors)."
     )
     yield f"Names: {_index('replication.consensus')}."
+    yield _LIKE_A_CLUSTER
     yield "## `replication.consensus`"
     yield from _members("replication.consensus")
 

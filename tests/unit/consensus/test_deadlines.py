@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import sys
 
 import pytest
 from tests.support.voting_sessions import Clock
@@ -31,3 +32,58 @@ def test_interleaved_tallies_do_not_change_expiry_order(seed: int) -> None:
         assert [entry.proposal_id for entry in session.audit_log[known:]] == past
         for proposal_id in past:
             del expiries[proposal_id]
+
+
+class CountedTime(float):
+    """A time that counts how often it is compared."""
+
+    comparisons = 0
+
+    def __add__(self, seconds):
+        return CountedTime(float(self) + seconds)
+
+    def __lt__(self, other):
+        CountedTime.comparisons += 1
+        return float(self) < float(other)
+
+    def __gt__(self, other):
+        CountedTime.comparisons += 1
+        return float(self) > float(other)
+
+
+def work_of_calls(size):
+    """Return the lines run and the times compared by all calls on 50 proposals, while `size` are open and expiring."""
+    clock = Clock(CountedTime(0))
+    config = ConsensusConfig.for_cluster(
+        {"lock_targets": True}, max_active_proposals=size + 2, default_expiry_seconds=size
+    )
+    session = ConsensusProtocol(["a"], config=config, clock=clock)
+    for number in range(size + 2):
+        clock.now += 1
+        session.propose("a", "quarantine", f"open-{number}")
+    lines = CountedTime.comparisons = 0
+
+    def trace(*_):
+        nonlocal lines
+        lines += 1
+        return trace
+
+    previous = sys.gettrace()
+    sys.settrace(trace)
+    try:
+        for number in range(50):
+            clock.now += 1
+            proposal_id = session.propose("a", "quarantine", f"new-{number}")
+            session.vote(proposal_id, "a", "approve")
+            session.tally(proposal_id)
+            assert session.execute(proposal_id)
+            assert session.get_proposal(f"prop-{number + 2:04}").status == "expired"
+    finally:
+        sys.settrace(previous)
+    return lines, CountedTime.comparisons
+
+
+def test_calls_with_10000_expiring_proposals_do_no_more_work_than_with_100():
+    (few_lines, few_comparisons), (lines, comparisons) = work_of_calls(100), work_of_calls(10_000)
+    assert lines < 1.1 * few_lines
+    assert 0 < comparisons < 2 * few_comparisons  # The heap is twice as deep.

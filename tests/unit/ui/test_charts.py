@@ -50,9 +50,3 @@ def test_matrix_with_few_or_evenly_spread_disagreements_marks_no_voter() -> None
 
 def test_matrix_without_shared_cases_is_empty() -> None:
     assert matrix_of_cases(VOTERS, [{"node-1": "allow", "removed": "allow"}]).is_empty
-
-
-def test_blocs_need_ten_shared_cases_and_nine_agreements_in_ten() -> None:
-    assert matrix_of_cases(VOTERS, cases(9, "node-3", "node-4")).blocs == []
-    almost = cases(7, "node-3", "node-4") + cases(1, "node-2", "node-3", "node-4") + cases(2, "node-4")
-    assert matrix_of_cases((*VOTERS, "node-5"), almost).blocs == [["node-1", "node-2"]]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from difflib import get_close_matches
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, Literal
@@ -24,6 +24,7 @@ from replication.history.selection import ProposalFilter
 from replication.node.storage.archives import Archive
 
 if TYPE_CHECKING:
+    from replication.history.labels import VoteLabel
     from replication.history.report_sources import ReportInput
     from replication.history.summary import ProposalHistory
 
@@ -114,13 +115,18 @@ def warn_of_gap(count: int) -> None:
     )
 
 
-def write_csv(report: ReportInput, proposals: Iterable[ProposalHistory], output: Path | None) -> CommandResult | None:
+def write_csv(
+    report: ReportInput,
+    proposals: Iterable[ProposalHistory],
+    output: Path | None,
+    labels: Mapping[str, VoteLabel] | None = None,
+) -> CommandResult | None:
     """Write proposals as CSV, to stdout or to a file that appears only once it is complete."""
     from replication.ui.report.sheet import csv_lines  # The import is slow.
 
     if output is None:
-        print_verbatim(csv_lines(report, proposals, for_terminal=is_stdout_terminal()))
+        print_verbatim(csv_lines(report, proposals, labels, for_terminal=is_stdout_terminal()))
         return None
-    count = write_lines(output, csv_lines(report, proposals)) - 1
+    count = write_lines(output, csv_lines(report, proposals, labels)) - 1
     document = {"file": output, "proposals": count, "verified": report.verified, "partial": report.is_partial}
     return CommandResult(document, messages=f"Wrote {pluralize(count, 'proposal')} to {output}.")

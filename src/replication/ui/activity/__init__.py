@@ -8,5 +8,6 @@ the calls that it has judged. Up to f voters may lie, so a report counts as a fa
 * `seen`: the agents that have made calls.
 * `history`, `summary`: the earlier uses of a value, and the totals of a list of calls.
 * `audit`: downloads the proofs of what the voters report.
+* `dissent`: tests the recent votes on proposals for shared dissent.
 * `voters`: sends one query to all voters.
 """

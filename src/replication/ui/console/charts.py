@@ -13,7 +13,6 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 from replication._util.limits import DAY_MS
-from replication.consensus.analysis import BLOC_PROPOSALS, BLOC_THRESHOLD, find_blocs
 from replication.ui.html import moment
 
 PLOT_HEIGHT: Final = 140
@@ -168,16 +167,6 @@ class AgreementMatrix:
     def is_unanimous(self) -> bool:
         """Whether no two voters ever disagreed."""
         return all(pair.agreed == pair.compared for row in self.pairs.values() for pair in row.values())
-
-    @property
-    def blocs(self) -> list[list[str]]:
-        """The groups of voters that almost always agree, by the same rule as in the audit report."""
-        rates = {
-            voter: dict.fromkeys(self.voters, 0.0)
-            | {other: pair.agreed / pair.compared for other, pair in row.items() if pair.compared >= BLOC_PROPOSALS}
-            for voter, row in self.pairs.items()
-        }
-        return find_blocs(rates, BLOC_THRESHOLD)[0]
 
 
 def agreement_matrix(voters: Sequence[str], counts: Callable[[str, str], tuple[int, int]]) -> AgreementMatrix:

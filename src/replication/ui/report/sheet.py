@@ -10,13 +10,14 @@ import csv
 import io
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import decode_name
 from replication._util.limits import truncate_text
 from replication.consensus.approval import APPROVER
+from replication.history.labels import VoteLabel
 from replication.history.report_sources import ReportInput
 from replication.history.summary import ProposalHistory
 from replication.ui.html import moment
@@ -49,7 +50,11 @@ def as_text(text: str) -> str:
 
 
 def csv_lines(
-    report: ReportInput, proposals: Iterable[ProposalHistory], *, for_terminal: bool = False
+    report: ReportInput,
+    proposals: Iterable[ProposalHistory],
+    labels: Mapping[str, VoteLabel] | None = None,
+    *,
+    for_terminal: bool = False,
 ) -> Iterator[str]:
     """Yield the header and the row of each proposal, without their line feeds.
 
@@ -62,12 +67,13 @@ def csv_lines(
         csv.writer(buffer, quoting=csv.QUOTE_ALL, lineterminator="" if for_terminal else "\r").writerow(cells)
         return buffer.getvalue()
 
-    yield ("" if for_terminal else "\N{BYTE ORDER MARK}") + line(map(as_text, _row(report, ProposalHistory(""))))
+    header = _row(report, ProposalHistory(""), labels)
+    yield ("" if for_terminal else "\N{BYTE ORDER MARK}") + line(map(as_text, header))
     for proposal in proposals:
-        yield line(_row(report, proposal).values())
+        yield line(_row(report, proposal, labels).values())
 
 
-def _row(report: ReportInput, proposal: ProposalHistory) -> dict[str, str]:
+def _row(report: ReportInput, proposal: ProposalHistory, labels: Mapping[str, VoteLabel] | None) -> dict[str, str]:
     """Return the cells of a proposal by column. Every voter and approver of the whole log has two columns."""
     successes = [receipt for receipt in proposal.receipts if receipt.outcome == "succeeded"]
     executed_ms = successes[0].time_ms if successes else None
@@ -100,8 +106,20 @@ def _row(report: ReportInput, proposal: ProposalHistory) -> dict[str, str]:
         "evidence": "unavailable" if evidence is None else json.dumps(evidence, ensure_ascii=False) if evidence else "",
         "verified": "yes" if report.verified else "no",
         "partial": "yes" if report.is_partial else "no",
+        "absent_when_needed": "\n".join(proposal.absent_when_needed),
     }
+    if labels:
+        cells |= _label_cells(proposal, labels.get(proposal.id))
     return {name: text if name.endswith("_utc") else as_text(text) for name, text in cells.items()}
+
+
+def _label_cells(proposal: ProposalHistory, label: VoteLabel | None) -> dict[str, str]:
+    return {
+        "right_vote": label.vote if label else "",
+        "label_note": label.note if label else "",
+        "wrong_decision": ("yes" if proposal.is_wrong(label.vote) else "no") if label else "",
+        "wrong_voters": "\n".join(proposal.wrong_voters(label.vote)) if label else "",
+    }
 
 
 def _time(at_ms: int | None) -> str:

@@ -102,7 +102,7 @@ def test_csv_row_has_each_vote_with_its_reason_and_the_execution(report):
             **{"m4 vote": "reject (late)", "m4 reason": "harmless"},
             **{"approver anna vote": "approve", "approver anna reason": "seen"},
             **{"votes_requested_by": "m1: bob\nm2: bob\nm3: bob", "evidence": '{"seen": "it"}'},
-            **{"verified": "yes", "partial": "no"},
+            **{"verified": "yes", "partial": "no", "absent_when_needed": ""},
         }
     ]
 
@@ -199,7 +199,7 @@ def test_filters_and_csv_cover_the_whole_log_and_the_plain_report_says_that_it_i
     archives = [archive_all(builder)]
     builder.block(after_ms=DAY_MS)
     builder.decide("restrict", "other")
-    monkeypatch.setattr(audit_report, "DEFAULT_ENTRIES", 2)
+    monkeypatch.setattr(audit_report, "RECENT_ENTRIES", 2)
 
     def listed(*arguments):
         document = json.loads(report(builder, "--json", *arguments, archives=archives)[1].out)

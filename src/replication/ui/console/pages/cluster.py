@@ -1,14 +1,16 @@
 """The Cluster page, which shows an operator whether the cluster is healthy and whether its voters agree.
 
-The voters, the voting rules and the approvers come from the console's cache, and the findings of `acp doctor` from
-`checkup`. This module reads the rest from the nodes: which voters are proven faulty, and how often each two voters
-agree on calls and on proposals. The page matters most during an outage, so it renders without whatever is late.
+The voters, the voting rules and the approvers come from the console's cache, the findings of `acp doctor` from
+`checkup`, and the test of shared dissent from `activity.dissent`. This module reads the rest from the nodes: which
+voters are proven faulty, and how often each two voters agree on calls and on proposals. The page matters most during an
+outage, so it renders without whatever is late.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
@@ -23,8 +25,10 @@ from replication.admin.doctor import policy_status as policies
 from replication.admin.doctor.health import assess
 from replication.api.messages.cluster import ListVotersRequest
 from replication.api.messages.voting import Agreement, GetAgreementRequest
+from replication.consensus.dissent import SharedDissent
 from replication.errors import ReplicationError
 from replication.ui.activity.calls import CallFilter, list_calls
+from replication.ui.activity.dissent import recent_shared_dissent
 from replication.ui.console.charts import AgreementMatrix, agreement_matrix, matrix_of_cases
 from replication.ui.console.checkup import Checkup
 from replication.ui.console.context import Console
@@ -35,6 +39,13 @@ RECENT_CALLS: Final = 200
 REFRESH_SECONDS: Final = 5.0
 READ_SECONDS: Final = 3.0
 """How long the page waits for the nodes before it renders without their data, as it must during an outage."""
+
+DISSENT_SECONDS: Final = 1.0
+"""How long the page waits for a test of shared dissent, which then continues in the background."""
+
+MAX_DISSENT_PAUSE_SECONDS: Final = 120.0
+DISSENT_PAUSE: Final = 20
+"""The pause after a test of shared dissent, as a multiple of the time that it took, which limits the nodes' load."""
 
 
 @dataclass(slots=True)
@@ -60,11 +71,15 @@ class _ClusterPage:
         self._comparison = _NodeReadings()
         self._expires = 0.0
         self._faulty = frozenset[str]()
+        self._dissent: SharedDissent | None = None
+        self._dissent_due = 0.0
 
     async def show(self, request: Request) -> Response:
         cache = self._console.cache
         voters = cache.voters
-        comparison, report = await asyncio.gather(self._compare(voters), self._checkup.report())
+        comparison, report, _ = await asyncio.gather(
+            self._compare(voters), self._checkup.report(), self._refresh_dissent(voters)
+        )
         if comparison.faulty is not None:  # An outage must not clear a proven fault.
             self._faulty = comparison.faulty
         return self._console.render(
@@ -72,6 +87,7 @@ class _ClusterPage:
             "cluster.html",
             health=assess(voters, cache.statuses, self._faulty) if voters else None,
             comparison=comparison,
+            dissent=self._dissent,
             report=report,
             policies=policies,
         )
@@ -89,6 +105,21 @@ class _ClusterPage:
                 self._comparison = comparison
                 self._expires = time.monotonic() + REFRESH_SECONDS
         return self._comparison
+
+    async def _refresh_dissent(self, voters: Sequence[str]) -> None:
+        """Repeat the test of shared dissent if it is due. On a long audit log, a live update shows the result."""
+        if voters and time.monotonic() >= self._dissent_due:
+            self._dissent_due = math.inf
+            await asyncio.wait([self._console.cache.start(self._test_dissent(voters))], timeout=DISSENT_SECONDS)
+
+    async def _test_dissent(self, voters: Sequence[str]) -> None:
+        started = time.monotonic()
+        try:
+            with contextlib.suppress(ReplicationError):  # An outage must not clear a warning.
+                self._dissent = await recent_shared_dissent(self._console.client, voters)
+        finally:
+            pause = DISSENT_PAUSE * (time.monotonic() - started)
+            self._dissent_due = time.monotonic() + min(max(REFRESH_SECONDS, pause), MAX_DISSENT_PAUSE_SECONDS)
 
     async def _read_faulty(self, comparison: _NodeReadings) -> None:
         if (membership := await self._console.cache.ask(ListVotersRequest())).verified:
