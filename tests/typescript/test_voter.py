@@ -150,11 +150,13 @@ def test_voter_after_sigkill_votes_on_what_it_missed_and_repeats_no_question(clu
         earlier = [propose(client), propose(client, score=1)]
         for proposal in earlier:
             await_vote(client, proposal)
-    missed = [propose(client), propose(client, score=1)]
+    expiring = client.propose("quarantine", "expiring", {"denied_calls": 1}, expiry_ms=200)
+    missed = [propose(client), propose(client, score=1), expiring]
+    until(lambda: client.get_proposal(expiring.id, node=NODE).status == "expired", "the proposal expires")
     with running_voter(cluster) as second:
-        assert [await_vote(client, proposal).late for proposal in missed] == [False, True]
+        assert [await_vote(client, proposal).late for proposal in missed] == [False, True, True]
         await_earlier_proposals(client)
-    assert [times_asked(proposal, first, second) for proposal in earlier + missed] == [1] * 4
+    assert [times_asked(proposal, first, second) for proposal in earlier + missed] == [1] * 5
 
 
 def test_voter_at_start_reads_only_proposals_that_still_take_a_vote_however_old(cluster, client):
@@ -231,6 +233,16 @@ def test_voter_function_sees_only_what_a_python_function_sees(cluster, client):
         await_earlier_proposals(client)
         await_vote(client, with_evidence)
     assert [times_asked(proposal, voter) for proposal in hidden] == [0] * len(hidden)
+
+
+def test_voter_gives_up_a_late_vote_that_a_change_of_the_voters_has_ruled_out(cluster, client):
+    proposal = propose(client, score=1)
+    cluster.approve_command("voters", "reweight", "node-1", "2")
+    until(lambda: client.voters(node=NODE).epoch, "the new epoch has begun")
+    with running_voter(cluster) as voter:
+        voter.wait_for_log("(giving up)")
+        await_earlier_proposals(client)
+    assert not (cluster.directory / "answers" / NODE / proposal.digest).exists()
 
 
 def test_voter_goes_on_after_its_node_was_killed(cluster, client):

@@ -3,7 +3,7 @@
 import { existsSync, mkdirSync, readFileSync, renameSync, rmSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
-import { status } from "@grpc/grpc-js";
+import { type ServiceError, status } from "@grpc/grpc-js";
 import PQueue from "p-queue";
 import pTimeout from "p-timeout";
 import { Connection } from "./connection.js";
@@ -65,6 +65,24 @@ async function answerTo(info: ProposalInfo): Promise<Answer> {
   return answer;
 }
 
+async function cast(info: ProposalInfo, answer: NonNullable<Answer>): Promise<void> {
+  const reason = answer.reason.trim().toWellFormed() || "no reason given"; // The voting rules can require one.
+  try {
+    await connection.call("VotingService/CastVote", {
+      requestId: info.digest,
+      proposalId: info.id,
+      digest: info.digest,
+      value: `VOTE_VALUE_${answer.vote.toUpperCase()}`,
+      reason: [...reason].slice(0, MAX_REASON_CHARACTERS).join(""),
+    });
+    console.log(`${info.id}: voted to ${answer.vote}`);
+  } catch (error) {
+    // A proposal can stop taking late votes early, for example when the voters change.
+    if (info.status === OPEN || (error as ServiceError).code !== status.FAILED_PRECONDITION) throw error;
+    console.error(`${info.id}: ${error} (giving up)`);
+  }
+}
+
 async function voteOn(proposalId: string): Promise<void> {
   const read = () => connection.call("VotingService/GetProposal", { proposalId });
   const info = await read().catch((error) => (error.code === status.NOT_FOUND ? null : Promise.reject(error)));
@@ -73,15 +91,7 @@ async function voteOn(proposalId: string): Promise<void> {
   const answer = needsVote(info) ? await answerTo(info) : null;
   // A human may have cast the node's vote while the function was working.
   if (answer !== null && needsVote(await read())) {
-    await connection.call("VotingService/CastVote", {
-      requestId: info.digest,
-      proposalId,
-      digest: info.digest,
-      value: `VOTE_VALUE_${answer.vote.toUpperCase()}`,
-      // The voting rules can require a reason.
-      reason: [...(answer.reason.trim() || "no reason given").toWellFormed()].slice(0, MAX_REASON_CHARACTERS).join(""),
-    });
-    console.log(`${proposalId}: voted to ${answer.vote}`);
+    await cast(info, answer);
   }
   rmSync(join(answers, info.digest), { force: true });
 }
@@ -116,11 +126,11 @@ async function trackListed(request: { status?: string; after: number }): Promise
   return last;
 }
 
-/** Track the proposals that still take a late vote. However old they are, their tallies are the newest. */
-async function trackRecentlyDecided(): Promise<void> {
+/** Track the proposals that still take a late vote. However old they are, the entries that ended them are new. */
+async function trackRecentlyEnded(eventType: "tally" | "expired"): Promise<void> {
   let before = Number.MAX_SAFE_INTEGER;
   while (true) {
-    const { items } = await connection.call("AuditService/ListEntries", { eventType: "tally", before });
+    const { items } = await connection.call("AuditService/ListEntries", { eventType, before });
     if (items.length === 0) return;
     for (const entry of items) {
       if (entry.timeMs + LATE_VOTE_MS < Date.now()) return;
@@ -135,7 +145,8 @@ while (true) {
     // In this order, a proposal that is made or decided in the meantime is in one of the later lists.
     let newest = (await connection.call("VotingService/GetSummary", {})).totalProposals;
     await trackListed({ status: OPEN, after: 0 });
-    await trackRecentlyDecided();
+    await trackRecentlyEnded("tally");
+    await trackRecentlyEnded("expired");
     console.log(`Voting for ${node}`);
     while (true) {
       newest = await trackListed({ after: newest });
