@@ -266,7 +266,7 @@ def running_cluster(runner: StoppableRunner, directory: Path, **settings: Any) -
     `settings` are passed to `provision_cluster`.
     """
     provision_cluster(directory, **settings)
-    with LocalCluster(list_node_dirs(directory)) as cluster:
+    with LocalCluster(list_node_dirs(directory), is_attached=True) as cluster:
         cluster.start()
         state = runner.run(wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive)).status
         pids = ", ".join(f"{node_dir.name} {pid}" for node_dir, pid in cluster.pids().items())

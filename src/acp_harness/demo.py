@@ -66,7 +66,7 @@ def demo(
             policies={COMPROMISED: PolicySettings(PolicyKind.FILE, str(scratch / "compromised.toml"))},
             rules=read_rules(None),
         )
-        with LocalCluster(list_process_dirs(directory)) as cluster, spinner("Starting") as live:
+        with LocalCluster(list_process_dirs(directory), is_attached=True) as cluster, spinner("Starting") as live:
             cluster.start()
             story = Story(directory, cluster, lambda title: live.update(styled(title)))
             runner.run(story.run())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import statistics
 import time
 from collections.abc import Iterable, Sequence
@@ -16,7 +17,7 @@ from acp_harness.fuzzing.mutation import MAX_INPUT_BYTES
 from acp_harness.fuzzing.runner import run_input, run_range
 from acp_harness.fuzzing.targets import TARGETS
 from acp_harness.simulation.enumeration import enumerate_all
-from acp_harness.simulation.runner import RunsSummary
+from acp_harness.simulation.runner import RunsSummary, seed_name
 from acp_harness.simulation.runner import simulate as run_seeds
 from acp_harness.simulation.scenario import draw
 from acp_harness.simulation.strategies import matching, run_strategies
@@ -34,7 +35,9 @@ def simulate(
     seeds: Annotated[int, typer.Option(help="Number of random scenarios to simulate.", min=1)] = 1_000,
     first_seed: Annotated[int, typer.Option(help="Seed of the first scenario.", min=0)] = 0,
     nodes: Annotated[str, typer.Option(help="Cluster size, or a range of sizes.", metavar="N|LOW..HIGH")] = "1..31",
-    seed: Annotated[int | None, "Seed of a single scenario to replay with a full event trace."] = None,
+    seed: Annotated[
+        str | None, "Seed of a single scenario to replay with a full event trace, as a failure names it.", "SEED"
+    ] = None,
     twins: Annotated[
         bool, "Run the exhaustive Twins scenarios, in which two nodes share one of four voters' keys."
     ] = False,
@@ -44,7 +47,9 @@ def simulate(
     """Run deterministic simulations of clusters with Byzantine voters and faulty networks, disks and clocks.
 
     Each seed generates one scenario. Safety is checked while faults are active. A quorum is then healed and must make
-    progress. The exit code is 1 if a scenario fails or a seeded bug is not detected. Replay a failure with --seed.
+    progress. The exit code is 1 if a scenario fails or a seeded bug is not detected.
+
+    Replay a failure by passing its seed to --seed, which after a run with --nodes includes the sizes, as in 55:4..7.
 
     Examples:
         acp-harness simulate --seeds 100 --nodes 4..7
@@ -52,15 +57,21 @@ def simulate(
     """
     if bugs:
         return _run_seeded_bugs(workers)
-    lowest, highest = _parse_sizes(nodes)
     if seed is not None:
-        return _replay(seed, lowest, highest)
+        number, _, sizes = seed.partition(":")
+        if not re.fullmatch(r"-?[0-9]{1,100}", number):
+            raise typer.BadParameter(f"{seed!r:.60} is not a seed. Use one such as 55 or 55:4..7.", param_hint="--seed")
+        return _replay(int(number), *_parse_sizes(sizes or nodes))
+    lowest, highest = _parse_sizes(nodes)
     began = time.monotonic()
     total = RunsSummary()
     seed_range = range(first_seed, first_seed + seeds)
     for part in run_all(workers) if twins else run_seeds(seed_range, workers=workers, lowest=lowest, highest=highest):
         total.add(part)
-        note(*(f"{scenario_name}: {detail}" for scenario_name, detail in part.failures.items()))
+        for scenario_name, detail in part.failures.items():
+            note(f"{scenario_name}: {detail}")
+            if not twins:
+                note(f"  to reproduce: acp-harness simulate --{scenario_name}")
     code = ExitCode.INTERNAL if total.failures else ExitCode.OK
     rows = sorted(total.seen.items())
     return _summarize(total, began, "Injected faults", ("fault", ">count"), rows, code)
@@ -105,7 +116,7 @@ def _replay(seed: int, lowest: int, highest: int) -> CommandResult:
         "height": result.height,
         "fired": result.fired,
     }
-    end = f"seed {seed}: height {result.height}, {result.events} events, trace {result.digest}"
+    end = f"seed {seed_name(seed, lowest, highest)}: height {result.height}, {result.events} events, trace {result.digest}"
     return CommandResult(
         document,
         *scenario.describe().split("\n"),

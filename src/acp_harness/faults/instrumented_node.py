@@ -10,24 +10,18 @@ cannot be made to crash or equivocate on request.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import ctypes
-import os
 import runpy
-import signal
 import sqlite3
 import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from acp_harness.faults.testbed.control import ArmedFault, FaultControl
-
-PR_SET_PDEATHSIG: Final = 1
-"""The `prctl` option that sets the parent-death signal, from <linux/prctl.h>."""
+from acp_harness.lifetime import attaching_children, end_with_parent
 
 
 def decode_faults(text: bytes) -> dict[str, ArmedFault]:
@@ -79,10 +73,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
     parser.add_argument("--parent-pid", type=int, required=True, help="Process ID of the harness.")
     parser.add_argument("command", nargs=argparse.REMAINDER, help="Arguments of acp.")
     options = parser.parse_args(arguments)
-    _exit_with_parent(options.parent_pid)
+    end_with_parent(options.parent_pid)
     install(options.control_dir)
     sys.argv = ["acp", *options.command]
-    runpy.run_module("replication.cli", run_name="__main__", alter_sys=True)
+    with attaching_children():
+        runpy.run_module("replication.cli", run_name="__main__", alter_sys=True)
 
 
 def install(control_dir: Path) -> FaultControl:
@@ -99,15 +94,6 @@ def install(control_dir: Path) -> FaultControl:
     decode_faults(b"{}")
     control.next_poll = 0.0
     return control
-
-
-def _exit_with_parent(parent_pid: int) -> None:
-    """Make the kernel kill this process when the harness exits, so that a run never leaves a node behind."""
-    # Only Linux has prctl. Elsewhere the node still works, but an orphaned node must be stopped manually.
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
-    if os.getppid() != parent_pid:
-        sys.exit(f"the harness (pid {parent_pid}) exited before the node started")
 
 
 if __name__ == "__main__":

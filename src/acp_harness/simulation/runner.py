@@ -8,14 +8,18 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from unittest.mock import patch
 
+from acp_harness.lifetime import end_with_parent
 from acp_harness.simulation.scenario import draw
 from acp_harness.simulation.world import run
 
 T_ = TypeVar("T_")
 R_ = TypeVar("R_")
+
+DEFAULT_SIZES: Final = (1, 31)
+"""The smallest and the largest cluster of a simulation without `--nodes`."""
 
 
 @dataclass
@@ -53,8 +57,13 @@ def run_seeds(seeds: Iterable[int], *, lowest: int = 1, highest: int = 31) -> Ru
         progress = Counter({"longest recovery time, ms": result.progress_ms})
         summary.add(RunsSummary(Counter(["scenarios"]), result.fired, Counter(counts), progress))
         if result.failed:
-            summary.failures[f"seed {seed}"] = str(result.violations[0])
+            summary.failures[f"seed {seed_name(seed, lowest, highest)}"] = str(result.violations[0])
     return summary
+
+
+def seed_name(seed: int, lowest: int, highest: int) -> str:
+    """Return the value of `--seed` that repeats a scenario. The scenario also depends on the range of sizes."""
+    return str(seed) if (lowest, highest) == DEFAULT_SIZES else f"{seed}:{lowest}..{highest}"
 
 
 def simulate(seeds: Sequence[int], *, workers: int = 2, lowest: int = 1, highest: int = 31) -> Iterator[RunsSummary]:
@@ -70,6 +79,6 @@ def spread(call: Callable[[T_], R_], jobs: Sequence[T_], workers: int) -> Iterat
         yield from map(call, jobs)
         return
     with patch.dict(os.environ, PYTHONSAFEPATH="1"):  # keeps the working directory off the workers' import path
-        pool = multiprocessing.get_context("spawn").Pool(workers)
+        pool = multiprocessing.get_context("spawn").Pool(workers, end_with_parent, (os.getpid(),))
     with pool:
         yield from pool.imap_unordered(call, jobs)
