@@ -84,7 +84,7 @@ PROPOSAL_VARIABLES: Final = (
 """The variables of the rules about proposals. Each is the `ProposalInput` field of the same name."""
 
 _TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
-_MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
+MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
 """The macros that bind a loop variable."""
 
 _FUNCTIONS: Final = (
@@ -103,7 +103,7 @@ The names are the engine's, in which `_` stands for an operand, as in `_&&_`.
 `+` is excluded because it concatenates lists. So are the looping macros, which expand to `+` or `@not_strictly_false`.
 """
 
-_LOOP: Final = rf"\. (?:{'|'.join(_MACROS)}) \("
+_LOOP: Final = rf"\. (?:{'|'.join(MACROS)}) \("
 _MAY_HIDE_ERRORS: Final = re.compile(rf"[|&]|{_LOOP}")
 _FIRST_LOOP: Final = re.compile(rf"(?:! |size \( )*(evidence(?: \. \w+)*) {_LOOP}")
 """Matches an expression that begins with a loop over the evidence, and captures the list that it loops over.
@@ -311,8 +311,12 @@ def _translate(error: BaseException) -> NoReturn:
 
 def _tokens(source: str) -> list[str]:
     """Return the tokens of a valid CEL expression, with each string literal replaced by a single quote mark."""
-    matches = (match for match in _TOKEN.finditer(source) if match.lastgroup is not None)
-    return ['"' if match.lastgroup == "text" else match.group() for match in matches]
+    return ['"' if is_string else token for token, is_string in tokens_with_strings(source)]
+
+
+def tokens_with_strings(source: str) -> list[tuple[str, bool]]:
+    """Return the tokens of a valid CEL expression, each with whether it is a string literal."""
+    return [(match.group(), match.lastgroup == "text") for match in _TOKEN.finditer(source) if match.lastgroup]
 
 
 def has_unconverted_arithmetic(source: str) -> bool:
@@ -335,7 +339,7 @@ def _loop_variables(tokens: list[str]) -> set[str]:
     """
     bound = set()
     for macro, parenthesis, name, comma in zip(tokens, tokens[1:], tokens[2:], tokens[3:], strict=False):
-        if macro in _MACROS and (parenthesis, comma) == ("(", ","):
+        if macro in MACROS and (parenthesis, comma) == ("(", ","):
             bound.add(name)
         if macro == "matches" and parenthesis == "(" and (name, comma) != ('"', ")"):
             raise ExpressionError(

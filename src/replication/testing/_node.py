@@ -207,6 +207,7 @@ class _CopyWorker(PolicyProcess):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self.name = with_original_paths(self.name)
         self._source.protected_paths.extend(map(with_original_paths, self.texts))
 
     async def start(self) -> None:

@@ -1,4 +1,4 @@
-"""Tells the user which files of a policy a command copies, and which stay behind although the code seems to use them."""
+"""Lists the files of a policy that a command copies, and those that stay behind although the code names them."""
 
 from __future__ import annotations
 

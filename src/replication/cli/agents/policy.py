@@ -2,39 +2,38 @@
 
 Each input to the policy is a `Case`. It comes from a `[[test]]` table, which states the expected answer, or with
 --from-cluster from a past proposal. A case *fails* if the answer is not the expected one, which fails the command. It
-*differs* if the answer departs from what happened in the cluster, which is only reported.
+*differs* if the answer departs from what happened in the cluster, which is only reported. `past_proposals` finds the
+decisions that such differences would change.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
 
-import msgspec
 import typer
 
 from replication._util.plural import pluralize
+from replication._util.times import host_time_ms, parse_time_range
 from replication.admin.doctor.policy_status import describe_new_limits
 from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.evaluated_voters import node_voter, policy_voters
-from replication.api.client import Client
-from replication.api.messages.voting import ProposalInfo
+from replication.cli.audit.questions import SinceOption, UntilOption
 from replication.cli.common.completion import voter_ids
 from replication.cli.common.connection import ConnectionOptions, entered_connection_options
 from replication.cli.common.host_service import NODE_USER, switch_to_service
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult, table
-from replication.consensus.holds import STATUS_ACTIONS
 from replication.consensus.rules import VotingRules
 from replication.errors import CallerError, OperatorError
+from replication.history.selection import ProposalFilter
 from replication.node.setup.directory import NodeDirectory
-from replication.policy import engine as policies
 from replication.policy.cel import has_unconverted_arithmetic
+from replication.policy.errors import DECLARE_FILES, UNDECLARED
 from replication.policy.evaluation.cases import Case, cases_in, read_without_pins
 from replication.policy.evaluation.voters import EvaluatedVoter, default_agent
 from replication.policy.file.loading import LoadedFile, read_policy
@@ -43,12 +42,13 @@ from replication.policy.file.tool_rules import compile_rules
 from replication.policy.limits import Limits
 from replication.policy.result import Answer, Evaluation
 from replication.policy.worker import policy_evaluator
-from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.secrets import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.ui.text.findings import describe_finding
-from replication.ui.text.holds import holds_ended_when_proposed
+
+if TYPE_CHECKING:
+    from replication.cli.agents.past_proposals import PastProposals
 
 DEFAULT_LAST = 100
 
@@ -95,9 +95,14 @@ def run_policy_test(
     last: Annotated[
         int | None,
         typer.Option(
-            help="Number of recent proposals to include with --from-cluster. Default: 100.", min=1, max=10_000
+            help="Number of recent proposals to include with --from-cluster. Default: 100, or all of a period.",
+            min=1,
+            max=10_000,
         ),
     ] = None,
+    since: SinceOption = None,
+    until: UntilOption = None,
+    fail_on_change: Annotated[bool, "With --from-cluster: fail if a past decision would change."] = False,
 ) -> CommandResult:
     """Run a policy's tests, or try the policy on past proposals.
 
@@ -106,16 +111,21 @@ def run_policy_test(
     has the findings of each failed test, and the rules that no test matched.
 
     Only --from-cluster needs a cluster. It adds the past proposals other than tool calls, and compares the policy's
-    vote with the cluster's decision or with the actual vote of --voter. It also names the limits that a reload would
-    start from zero.
+    vote with the cluster's decision or with the actual vote of --voter. It then counts the votes again, under the
+    voting rules of the time, and lists the decisions that would change if every voter, or only --voter, ran the policy.
+    It also names the limits that a reload would start from zero.
 
-    The command exits with code 7 if a test fails, and with code 8 if a file is invalid.
+    Python functions run on the same copy that a node gets, and the command lists its files.
+
+    The command exits with code 7 if a test fails or --fail-on-change finds a change, and with code 8 if a file is
+    invalid.
 
     Examples:
         acp policy test policy.toml
         acp policy test tests.toml --policy my_voter.py
         acp policy test tests.toml --node-dir cluster/node-1
         acp policy test policy.toml --from-cluster --voter node-1
+        acp policy test my_voter.py --from-cluster --since 30d --fail-on-change
     """
     entered = entered_connection_options(ctx)
     # Without --policy, --node-dir selects the policy, so take it out of the connection options that are rejected below.
@@ -129,21 +139,29 @@ def run_policy_test(
         switch_to_service(NODE_USER)
         raise CallerError("No policy was specified. Pass a policy file, --policy PATH or --node-dir DIR.")
     if not from_cluster:
-        reject_options("only --from-cluster contacts the cluster", last=last, **entered)
+        replay_options = {"last": last, "since": since, "until": until, "fail_on_change": fail_on_change or None}
+        reject_options("only --from-cluster contacts the cluster", **replay_options, **entered)
+    period = ProposalFilter((), (), *parse_time_range(since, until, host_time_ms()))
     with TemporaryDirectory(prefix="acp-test-") as scratch:
         tested, voting = _select_voter(policy or str(path), node_dir, Path(scratch, "node"))
         name = voter or (tested.name if node_dir else DEFAULT_VOTER_ID)
         files = [*tested.policy_set.files, *_test_files(path if policy or node_dir else None)]
         cases = [case for file in files for case in cases_in(file, default_agent([tested]), name, voting)]
         new_limits = []
+        past = None
         if from_cluster:
+            from replication.cli.agents.past_proposals import PastProposals  # Plain tests need none of a node's code.
+
+            past = PastProposals(tested, name, replaces_all=not (voter or node_dir))
             with options.open() as client:
                 counted = {usage.id for usage in client.limits()}
                 new_limits = [limit.name for limit in Limits(tested.policy_set).enforced if limit.id not in counted]
-                cases += _cases_from_cluster(client, last or DEFAULT_LAST, name, named=bool(voter or node_dir))
+                past.fetch(client, period, last or (None if since or until else DEFAULT_LAST))
+            cases += past.cases
         results = _evaluate(tested, cases)
     rules = [rule for file in tested.policy_set.files for rule in _rules_in(file)]
-    return _report(name, results, rules, new_limits, CopiedFiles.of(tested.source))
+    report = _report(name, results, rules, new_limits, CopiedFiles.of(tested.source))
+    return report if past is None else _with_decisions(report, past, results, fail_on_change)
 
 
 def _select_voter(policy: str, node_dir: Path | None, scratch_dir: Path) -> tuple[EvaluatedVoter, VotingRules]:
@@ -187,78 +205,6 @@ def _rules_in(file: LoadedFile) -> Iterator[_RuleCoverage]:
         yield _RuleCoverage(location, when.source.strip())
 
 
-def _cases_from_cluster(client: Client, last: int, voter: str, *, named: bool) -> list[Case]:
-    """Convert the cluster's most recent proposals to test cases.
-
-    If `named` is true and the cluster has no such voter, the request fails with `NotFoundError`.
-    """
-    if named:
-        next(iter(client.history(voter)), None)  # Only the error matters.
-    newest = deque[str](maxlen=last)
-    decided_ms: dict[str, int] = {}
-    by_target = defaultdict[str, list[ProposalInfo]](list)
-    for listed in client.list_proposals():
-        if listed.kind is not ProposalKind.CALL:  # The audit log lacks the conversation of a tool call.
-            newest.append(listed.id)
-        if listed.action in STATUS_ACTIONS:
-            by_target[listed.target].append(listed)
-            decided_ms[listed.id] = listed.decided_ms
-    proposals = [client.get_proposal(id) for id in newest]
-    for index, proposal in enumerate(proposals):
-        # The policy must see the holds that the release would have ended at the time.
-        if proposal.kind is ProposalKind.RELEASE:
-            ends = holds_ended_when_proposed(proposal, by_target[proposal.target])
-            proposals[index] = msgspec.structs.replace(proposal, ends=tuple(ends))
-    voting = client.epoch().voting
-    return [
-        _case_from_proposal(proposal, voter, voting, decided_ms, named=named)
-        for proposal in proposals
-        if proposal.evidence is not None
-    ]
-
-
-def _case_from_proposal(
-    proposal: ProposalInfo, voter: str, voting: VotingRules, decided_ms: Mapping[str, int], *, named: bool
-) -> Case:
-    """Convert a proposal to a test case for `voter`. `decided_ms` has the time of each hold's approval, by ID.
-
-    A decided proposal takes its critical flag from its tally, because the voting rules may have changed since the
-    decision.
-    """
-    vote = proposal.vote_of(voter)
-    tally = proposal.tally
-    policy_input = policies.ProposalInput(
-        proposer=proposal.proposer_id,
-        action=proposal.action,
-        target=proposal.target,
-        evidence=proposal.evidence or {},
-        critical=tally.is_critical if tally else voting.is_critical(proposal.action, proposal.target),
-        window_ms=proposal.closes_ms and proposal.closes_ms - proposal.created_ms,
-        expiry_ms=proposal.expires_ms and proposal.expires_ms - proposal.created_ms,
-        created_ms=proposal.created_ms,
-        voter=voter,
-        released_holds=[
-            policies.released_hold(
-                hold.proposal_id,
-                hold.action,
-                hold.pending,
-                hold.restriction,
-                proposal.created_ms - decided_ms[hold.proposal_id],
-            )
-            for hold in proposal.ends
-        ],
-        restriction=policies.tool_patterns(proposal.restriction),
-    )
-    voted = Answer.NONE.value if vote is None else vote.value.value
-    return Case(
-        f"{proposal.action} {proposal.target}".strip(),
-        proposal.id,
-        policy_input,
-        voted=voted if named else None,
-        decided=proposal.decision.value,
-    )
-
-
 def _report(
     voter: str,
     results: Sequence[_TestResult],
@@ -269,6 +215,7 @@ def _report(
     unused = [rule for rule in rules if not any(rule.location in result.evaluation.rules for result in results)]
     unconverted = [rule for rule in rules if has_unconverted_arithmetic(rule.when)]
     failed = sum(result.has_failed for result in results)
+    misses_file = any(item.summary.endswith(UNDECLARED) for result in results for item in result.evaluation.errors)
     differing = sum(result.differs for result in results)
     document = {
         "voter": voter,
@@ -295,9 +242,29 @@ def _report(
         messages=[
             *files.describe(),
             summary if results else "The policy loads, and has no tests. To add one, write a [[test]] table.",
+            *([DECLARE_FILES] if misses_file and not files.left_behind else []),
             *describe_new_limits(new_limits),
         ],
         code=ExitCode.VERIFICATION if failed else ExitCode.OK,
+    )
+
+
+def _with_decisions(
+    report: CommandResult, past: PastProposals, results: Sequence[_TestResult], fail_on_change: bool
+) -> CommandResult:
+    changes = list(past.changes((result.case, result.evaluation.answer) for result in results))
+    document = {
+        "replayed": past.count,
+        "not_replayed": dict(past.skipped),
+        "changed_decisions": map_texts([change._asdict() for change in changes], mask_text),
+    }
+    rows = ([mask_text(text) for text in change] for change in changes)
+    return CommandResult(
+        cast("dict[str, Any]", report.document) | document,
+        *report.output,
+        table("Decisions that would change", ("proposal", "action", "target", "was", "would be"), rows),
+        messages=[*report.messages, *past.describe(len(changes))],
+        code=ExitCode.VERIFICATION if changes and fail_on_change else report.code,
     )
 
 

@@ -230,7 +230,7 @@ def _require_same_cluster(directory: Path, nodes: int | None, rules: Path | None
             f"The first port of the cluster in {directory} is {port}, not {base_port}. Omit --base-port, or specify a "
             "different --dir."
         )
-    if rules is not None and read_rules(rules, genesis.rules.protocol_version) != genesis.rules:
+    if rules is not None and read_rules(rules, genesis.rules.protocol_version, genesis.rules) != genesis.rules:
         raise CallerError(
             f"The cluster in {directory} was created with other voting rules than those in {rules}. Omit --rules, and "
             "change the rules of the running cluster with acp admin rules propose."

@@ -50,5 +50,6 @@ def propose_rules(
     Examples:
         acp admin rules propose rules.toml --wait
     """
-    rules = read_rules(file, client.epoch().rules.protocol_version)
+    in_force = client.epoch().rules
+    rules = read_rules(file, in_force.protocol_version, in_force)
     return propose_change(client, "rules", UpdateRules(rules), window, wait)

@@ -38,7 +38,7 @@ from replication.api.messages.voting import (
     ReportProgressRequest,
     VotePage,
 )
-from replication.consensus.approval import PERMIT
+from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ProposalStatus
 from replication.errors import ReplicationError, UnavailableError
@@ -59,6 +59,7 @@ from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.quotas import from_reserve
 from replication.protocol.ledger.results import CommandOutcome, Reason
 from replication.protocol.ledger.state import State
+from replication.protocol.schema.action_names import misspelling_in_change
 from replication.protocol.schema.commands import Close, Receipt
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.evidence import Disclosure
@@ -130,6 +131,8 @@ class VoteService:
         request = self._named(replace(request, seen=seen) if request.incident else request, requested_by)
         rules = self._epoch.rules
         text = canonical_json(request.evidence or {})  # `from_message` has applied the rules for evidence.
+        if request.action == GOVERNANCE and (problem := misspelling_in_change(text, rules)):
+            raise field_error("evidence", f"has invalid voting rules: {problem}")
         evidence, disclosure = split_evidence(request.action, text, request.salt or secrets.token_hex(16))
         proposal = Proposal(
             proposer=self._voter,

@@ -10,10 +10,12 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict, dataclass, replace
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
 from agent_consensus.formats.canonical import canonical_json
+from agent_consensus.formats.names import encode_name
 from replication._util.times import host_time_ms
 from replication.api.evidence import to_evidence
 from replication.consensus.rules import VotingRules
@@ -24,6 +26,7 @@ from replication.policy.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
 from replication.policy.file.loading import LoadedFile, PolicySet, read_policy
 from replication.policy.file.tests import PolicyTest, ToolPatterns
 from replication.policy.result import Answer, Evaluation
+from replication.protocol.schema.action_names import misspelling_in
 from replication.protocol.schema.restrictions import Restriction
 
 _PIN: Final = re.compile(r"""\bpin *= *(["']sha256:\w{64}["']|\[(?:["']sha256:\w{64}["']|[\s,]|#.*\n)+\])""")
@@ -92,8 +95,11 @@ def cases_in(file: LoadedFile, agent: str, voter: str, voting: VotingRules) -> l
     for index, test in enumerate(file.content.test):
         try:
             calls = () if test.tool is None else _calls(test, agent)
-            policy_input = (
-                policy_input_of(calls[-1], voter, test.refusals or 0) if calls else _proposal(test, voter, voting)
+            digest = sha256(repr((Path(file.path).name, index, test)).encode()).hexdigest()
+            policy_input: WorkerInput = (
+                policy_input_of(calls[-1], voter, test.refusals or 0)
+                if calls
+                else _proposal(test, voter, voting, digest)
             )
         except (ValueError, CanonicalJSONError, InvalidRequestError, UsageError) as error:
             raise file.error(("test", index), f"no voter would receive this input, so correct it: {error}") from error
@@ -120,10 +126,12 @@ def _calls(test: PolicyTest, agent: str) -> tuple[ReplayedCall, ...]:
     return *earlier, call
 
 
-def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> ProposalInput:
+def _proposal(test: PolicyTest, voter: str, voting: VotingRules, digest: str) -> ProposalInput:
     evidence = canonical_json(to_evidence(test.evidence or {}))  # As on a node, 1.0 becomes 1.
     action = test.action or ""
-    target = test.target or ""
+    if problem := misspelling_in({action} - voting.approval.critical_actions - voting.approval.actions.keys()):
+        raise ValueError(problem)
+    target = encode_name(test.target or "")  # as `acp propose` does
     return ProposalInput(
         proposer=test.proposer or "node-1",
         action=action,
@@ -141,4 +149,6 @@ def _proposal(test: PolicyTest, voter: str, voting: VotingRules) -> ProposalInpu
             for hold in test.released_holds or ()
         ],
         restriction=asdict(test.restriction or ToolPatterns()),
+        digest=digest,
+        is_replay=True,
     )

@@ -12,11 +12,10 @@ from typing import Final
 from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
 from replication.policy.engine import ProposalInput
 from replication.policy.file.loading import LoadedFile
+from replication.policy.file.proposal_names import condition_problems
 from replication.policy.result import Answer, Diagnostic, Evaluation
 
 NO_MATCH: Final = Evaluation(Answer.NONE, "no rule matched")
-
-_ABOUT_CALLS: Final = re.compile(r"""\baction\s*==\s*["']permit["']""")
 
 _CAUSES: Final = {
     r"an operation is not defined for values of these types|Unsupported operation: \w+ \S \w+": (
@@ -44,7 +43,7 @@ class ProposalRules:
         conditions: The location and the condition of each rule, in order.
 
     Raises:
-        PolicyError: A condition is invalid.
+        PolicyError: A condition is invalid, or names an action or a target that no proposal can have.
     """
 
     def __init__(self, file: LoadedFile) -> None:
@@ -52,12 +51,12 @@ class ProposalRules:
         self.conditions: list[tuple[str, Expression]] = []
         for index, rule in enumerate(self._rules):
             keys = ("proposal", index, "when")
-            if _ABOUT_CALLS.search(rule.when):
-                raise file.error(keys, "a proposal rule never sees a tool call; write the rule under [tools.NAME]")
             try:
                 self.conditions.append((file.location(keys), Expression(rule.when, PROPOSAL_VARIABLES)))
             except ExpressionError as error:
                 raise file.error(keys, f"when is not a valid CEL condition: {error}") from error
+            for problem in condition_problems(rule.when):
+                raise file.error(keys, problem)
         self._variables = {name for _, when in self.conditions for name in when.variables}
 
     def evaluate(self, proposal: ProposalInput) -> Evaluation:

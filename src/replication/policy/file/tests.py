@@ -13,10 +13,12 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import Meta
 
-from agent_consensus.formats.names import AGENT_FORM, is_agent
+from agent_consensus.formats.names import AGENT_FORM, encode_name, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.toml import reject_setting, require_one_of
 from replication.consensus.approval import PERMIT
+from replication.consensus.holds import STATUS_ACTIONS
+from replication.policy.file.proposal_names import UNSEEN_ACTIONS, action_problem, target_problem
 
 _CALL_ANSWERS: Final = ("allow", "deny", "review", "invalid")
 _PROPOSAL_ANSWERS: Final = ("approve", "reject", "abstain", "none")
@@ -130,6 +132,8 @@ class PolicyTest:
             raise ValueError("a test needs either tool, for a tool call, or action, for a proposal")
         if self.action == PERMIT:
             reject_setting("action", self.action, "write a tool call with the keys tool and args")
+        if self.action is not None:
+            self._require_possible(self.action)
         is_call = self.tool is not None
         require_one_of("expect", self.expect, _CALL_ANSWERS if is_call else _PROPOSAL_ANSWERS)
         for key in _PROPOSAL_KEYS if is_call else _CALL_KEYS:
@@ -138,6 +142,13 @@ class PolicyTest:
         if self.agent is not None and not is_agent(self.agent):
             reject_setting("agent", self.agent, f"it must be {AGENT_FORM}")
         _require_json(self, "args", "context", "request")  # `to_evidence` checks the evidence.
+
+    def _require_possible(self, action: str) -> None:
+        if problem := UNSEEN_ACTIONS.get(action) or action_problem(action):
+            reject_setting("action", action, problem)
+        names_agent = action in STATUS_ACTIONS
+        if self.target is not None and (problem := target_problem(encode_name(self.target), names_agent=names_agent)):
+            reject_setting("target", self.target, problem)
 
     @property
     def transcript(self) -> Transcript | None:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from tests.integration.cli.local.test_voter_files import NODE, PROPOSAL, started
 
-from agent_consensus.errors import PermitUnavailableError
+from agent_consensus.errors import PermitPendingError, PermitUnavailableError
 from replication.admin.doctor.policy_status import policy_problems
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
 from replication.api.messages.cluster import FailedVote, PolicyInfo
@@ -122,7 +122,11 @@ def test_module_in_the_working_directory_is_out_of_reach_and_output_names_the_us
 def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    Path("own.py").write_text("import pathlib\ndef check(call): (pathlib.Path(__file__).parent / 'blocked.txt').stat()")
+    Path("own.py").write_text(
+        "from pathlib import Path\nfrom replication.policy import Finding\ndef check(call):\n"
+        "    blocked = (Path(__file__).parent / 'blocked.txt').read_text()\n"
+        "    return Finding('own', 'blocked') if call.arguments.get('name') == blocked else None"
+    )
     policy = 'tools.read.reads = true\n[[check]]\nname = "own"\nentry = "own:check"\n'
     Path("policy.toml").write_text(policy)
     with InProcessClient("policy.toml") as permits, pytest.raises(PermitUnavailableError):
@@ -136,3 +140,5 @@ def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
     Path("policy.toml").write_text(f'{policy}files = ["blocked.txt"]')
     with InProcessClient("policy.toml") as permits:
         permits.permit("agent", "read", {})
+        with pytest.raises(PermitPendingError):
+            permits.permit("agent", "read", {"name": "billing"}, conversation="T-1", wait=False)

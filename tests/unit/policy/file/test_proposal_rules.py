@@ -168,7 +168,7 @@ def test_error_in_blocking_cel_rule_prevents_approval(vote: str) -> None:
     [
         "{x} > 100 || {y} > 1",
         "{y} > 1 || {x} > 100 || {y} > 2",
-        "action != '||' && ({x} > 100 // or ) &&\n || {y} > 1)",
+        "target != '||' && ({x} > 100 // or ) &&\n || {y} > 1)",
         "!({x} <= 100 && {y} <= 1)",
         "(({y} > 1 || ({x} > 100)) || {y} > 2)",
         "{x} > 100 || evidence.none.exists(p, p > 1)",
