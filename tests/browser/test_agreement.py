@@ -1,4 +1,4 @@
-"""The agreement matrix and the voting bloc with which the guide "Write a voter" ends."""
+"""The agreement matrix with which the guide "Write a voter" ends."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def vote(proposal):
 """
 
 
-def test_agreement_screenshot_with_a_slow_voter_has_the_figures_and_the_bloc_of_the_guide(
+def test_agreement_screenshot_with_a_slow_voter_has_the_figures_of_the_guide(
     tmp_path: Path, open_page: OpenPage, check_page: Callable[..., None]
 ) -> None:
     guide = GUIDE.read_text(encoding="utf-8")
@@ -73,7 +73,7 @@ def test_agreement_screenshot_with_a_slow_voter_has_the_figures_and_the_bloc_of_
         rates = re.findall(r"\d\.\d\d", "".join(re.findall(r"(?m)^node-\d +[-\d. ]+$", guide)))
         expect(section.locator("td small")).to_have_text(["of 10"] * 12)
         expect(section.locator("td b")).to_have_text([f"{float(rate):.0%}" for rate in rates])
-        expect(section.locator(".bloc .outcome")).to_have_text(["Voting bloc: node-1, node-2."])
+        expect(section.locator("#shared-dissent")).to_contain_text("Not tested")
         check_screenshot(page, "agreement", section)
         check_page(page)
         page.close()

@@ -67,9 +67,10 @@ voters' weights. These differences remain:
 
 | | Library | Cluster |
 |---|---|---|
-| End of voting | When you call `tally` | As soon as no further vote can change the decision, or when the voting window \
-ends. Later votes are recorded but not counted, so the counts can be lower, and a changed vote can come too late. |
-| Expiry | Never, by default | After a week at most |
+| End of voting | When you call `tally` | As soon as no further vote can change the decision, or when the voting \
+window ends. Later votes are recorded but not counted, so the counts can be lower, and a changed vote can come too \
+late. |
+| Expiry | Never, by default | After a week at most. A window that is shorter than the rules' own is an expiry. |
 | Custom actions | Any valid name | Only those that the voting rules name |
 | `governance`, `permit`, `grant` | Ordinary custom actions | Reserved for changes of the cluster and for tool calls, \
 and always critical |

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 from collections import OrderedDict
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum, IntEnum
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from hypothesis import strategies as st
 
 from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json
 from replication._util.limits import MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH
+from replication.api.client import AsyncClient, ClusterSession
 from replication.api.convert import from_message, to_message
 from replication.api.evidence import parse_json, read_evidence, to_evidence
 from replication.api.messages.voting import ProposeRequest
@@ -118,12 +120,23 @@ def test_to_evidence_accepts_the_depth_and_the_stored_size_that_the_ledger_accep
         to_evidence(fits | {"f": 10})
 
 
-def test_to_evidence_with_shared_references_stops_at_the_limit() -> None:
+def shared_lists() -> list[Any]:
     value: list[Any] = []
     for _ in range(20):
         value = [value] * 10
+    return value
+
+
+@pytest.mark.parametrize("make", [shared_lists, lambda: "x" * 10**7, lambda: [0] * 10**6, lambda: {"k" * 10**7: 1}])
+def test_clients_refuse_oversized_evidence_before_they_encode_or_send_it(make: Any, monkeypatch: Any) -> None:
+    monkeypatch.setattr("replication.api.evidence.canonical_json", lambda _: pytest.fail("it was encoded"))
+    evidence = {"a": make()}
+    session = ClusterSession.__new__(ClusterSession)  # Without connections, a request would raise another error.
+    session.client = SimpleNamespace(epoch=lambda: ["node-1"])
     with pytest.raises(UsageError, match="65536"):
-        to_evidence({"a": value})
+        asyncio.run(AsyncClient.__new__(AsyncClient).propose("quarantine", "agent-7", evidence))
+    with pytest.raises(InvalidEvidenceError, match="65536"):
+        session.propose("node-1", "quarantine", "agent-7", evidence)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 ACTIONS = (*map(str, ProposalAction), "throttle")
 WINDOW_MS = 60_000
+RULES = replace(OPEN_ENDED, default_window_ms=WINDOW_MS)
 
 
 def cluster_tally(builder, action, target, proposer, votes):
@@ -50,7 +51,7 @@ def random_rules(generator, voters):
             "actions": {"throttle": {}, generator.choice(ACTIONS): overrides},
         }
         try:
-            rules = replace(OPEN_ENDED, approval=from_builtins(approval, ApprovalRules), **settings)
+            rules = replace(RULES, approval=from_builtins(approval, ApprovalRules), **settings)
             rules.require_satisfiable(voters)
         except ValueError:
             continue
@@ -82,7 +83,7 @@ def test_library_for_cluster_decides_as_the_ledger_with_random_rules_and_votes()
 
 
 def test_release_with_two_approvals_of_four_passes_only_in_the_default_library():
-    builder = LedgerBuilder()
+    builder = LedgerBuilder(rules=RULES)
     voters = builder.epoch.ids
     builder.decide("quarantine", "agent-7")
     votes = {voter: str(VALUES[letter]) for voter, letter in zip(voters, "AARN", strict=True)}

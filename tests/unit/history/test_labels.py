@@ -51,7 +51,7 @@ def test_read_labels_keeps_a_note_with_the_separator(read, note):
         (f"{ROWS}prop-1,reject", "line 3 labels prop-0001 as reject, but line 1"),
         (f"prp-0002,approve\n{ROWS}", "line 1 has 'prp-0002'"),
         (f"{ROWS}13,approve", "line 3 has '13'"),
-        ("1,approve\n2,reject", "line 1 has '1"),
+        ("1,approve\n2,reject", "no labels"),
         (f"{ROWS}prop-0003,abstain", "line 3 has 'abstain'"),
         ("prop-0001,yes", "line 1 has 'yes'"),
         (f"prop-0003,,approve\n{ROWS}", "line 2 has 'leak'"),

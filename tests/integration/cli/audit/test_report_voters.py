@@ -15,7 +15,7 @@ from replication.protocol.schema.epochs import UpdateRules
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
-WINDOW_MS = 5000
+WINDOW_MS = 60_000
 HUMANS = ApprovalRules(groups={"humans": frozenset({"m4"})}, actions={"escalate": ActionRules(requires={"humans": 1})})
 
 
@@ -69,7 +69,8 @@ def words(text):
 def test_voter_is_absent_when_needed_only_if_its_vote_could_change_the_decision(
     report, options, votes, absent, has_ended
 ):
-    builder = LedgerBuilder(**options)
+    rules = replace(options.get("rules", OPEN_ENDED), default_window_ms=WINDOW_MS)
+    builder = LedgerBuilder(options.get("voters", 4), rules=rules)
     settle(builder, builder.proposal("escalate", window_ms=WINDOW_MS), **votes)
     builder.block(after_ms=WINDOW_MS if has_ended else 1)
     assert column(report(builder, "--json"), "absent_when_needed") == absent
@@ -88,7 +89,7 @@ def test_vote_after_the_window_is_an_absence_and_a_delay(report):
     assert column(output, "median_delay_ms") == [0, 0, None, 0]
     assert column(output, "p95_delay_ms") == [0, 0, None, WINDOW_MS]
     assert column(output, "failures") == column(output, "wrong_approvals") == [None] * 4
-    assert words(report(builder).out).count("unknown") == 4
+    assert words(report(builder).out).count(" unknown m") == 3
 
 
 def test_canceled_proposal_and_unanswered_call_need_no_voter(report):
@@ -134,7 +135,7 @@ def test_labels_count_wrong_votes_and_decisions_in_every_format(report, judged):
     assert [tuple(item.values()) for item in document["wrong_decisions"]] == [
         ("prop-0001", "approved", "reject", "=a drill"),
         ("prop-0002", "rejected", "approve", ""),
-        ("prop-0003", "no_quorum", "approve", ""),
+        ("prop-0003", "expired", "approve", ""),
     ]
     text = words(report(judged, labels=LABELS).out)
     assert all(part in text for part in ("m1 2 1 1 m2 1 1 1 m3 1 1 1 m4 1 0 1", "3 of 4", "reject =a drill"))
