@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import structs
 from tests.support.real_cluster import Cluster, provisioned_cluster
 
 from replication._util.codec import encode
@@ -97,6 +98,21 @@ def test_replay_with_dates_has_the_whole_period(replay: Any, tmp_path: Path, mon
     assert (code, changes(document), document["not_replayed"]["older"]) == (ExitCode.OK, [("later", "undecided")], 3)
     assert len(changes(replay(policy, "--since", "1d")[1])) == 3
     assert replay(policy, "--until", "2020-01-01")[1]["replayed"] == 0
+
+
+def test_replay_counts_archived_and_erased_proposals(
+    cluster: Cluster, replay: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    list_proposals, get_proposal = Client.list_proposals, Client.get_proposal
+
+    def with_second_erased(client: Client, name: str) -> Any:
+        proposal = get_proposal(client, name)
+        return structs.replace(proposal, evidence=None) if name == "prop-0002" else proposal
+
+    monkeypatch.setattr(Client, "list_proposals", lambda client, **options: list(list_proposals(client, **options))[1:])
+    monkeypatch.setattr(Client, "get_proposal", with_second_erased)
+    _, document = replay(cluster.directory.with_name("voter.py"), "--since", "1d")
+    assert (document["replayed"], document["not_replayed"]) == (1, {"archived": 1, "erased": 1, "bypassed": 2})
 
 
 def test_client_cannot_propose_rules_with_a_misspelled_action(cluster: Cluster) -> None:

@@ -16,6 +16,7 @@ from msgspec import structs
 
 from replication._util.limits import parse_proposal_id
 from replication._util.plural import pluralize
+from replication._util.tasks import map_in_threads
 from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import STATUS_ACTIONS
@@ -33,6 +34,8 @@ from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.holds import holds_ended_when_proposed
+
+CONCURRENT_READS: Final = 16
 
 _REASONS: Final = {
     "older": "older than the most recent ones. To include more, specify --since or --last",
@@ -105,21 +108,20 @@ class PastProposals:
         self, client: Client, listed: Sequence[ProposalInfo], period: ProposalFilter, last: int | None
     ) -> list[ProposalInfo]:
         """Return the proposals to replay with their details, oldest first, and count the others."""
+        in_period = (item for item in listed if period.includes(item.created_ms, item.decided_ms))
+        # The audit log lacks the conversation of a tool call.
+        remaining = [item.id for item in in_period if item.kind is not ProposalKind.CALL]
+        wanted = last or len(remaining)
         selected: list[ProposalInfo] = []
-        for item in reversed(listed):
-            # The audit log lacks the conversation of a tool call.
-            if item.kind is ProposalKind.CALL or not period.includes(item.created_ms, item.decided_ms):
-                continue
-            if len(selected) == last:
-                self.skipped["older"] += 1
-                continue
-            proposal = client.get_proposal(item.id)
-            if self._is_bypassed(proposal):
-                self.skipped["bypassed"] += 1
-            elif proposal.evidence is None:
-                self.skipped["erased"] += 1
-            else:
-                selected.append(proposal)
+        while count := min(wanted - len(selected), len(remaining), CONCURRENT_READS):
+            for proposal in map_in_threads(client.get_proposal, [remaining.pop() for _ in range(count)]):
+                if self._is_bypassed(proposal):
+                    self.skipped["bypassed"] += 1
+                elif proposal.evidence is None:
+                    self.skipped["erased"] += 1
+                else:
+                    selected.append(proposal)
+        self.skipped += Counter(older=len(remaining))
         return selected[::-1]
 
     def _is_bypassed(self, proposal: ProposalInfo) -> bool:

@@ -232,7 +232,7 @@ def _report(
         summary += f" Found {pluralize(differing, 'difference')} from the past."
     return CommandResult(
         map_texts(document, mask_text),
-        table("Tests", ("result", "test", "answer", "details"), map(_row, results)),
+        table("Tests", ("result", "test", "answer", "details"), map(_row, _shown(results))),
         table("Rules that no test matched", ("rule", "when"), unused),
         table(
             "Rules with arithmetic on unconverted numbers (1.0 arrives as 1, so wrap each number in double(...))",
@@ -266,6 +266,13 @@ def _with_decisions(
         messages=[*report.messages, *past.describe(len(changes))],
         code=ExitCode.VERIFICATION if changes and fail_on_change else report.code,
     )
+
+
+def _shown(results: Sequence[_TestResult]) -> Sequence[_TestResult]:
+    """Return the results for the table. Of a long replay, it has only the proposals that need a look."""
+    if sum(result.case.expected is None for result in results) <= DEFAULT_LAST:
+        return results
+    return [result for result in results if result.case.expected or result.differs or result.evaluation.errors]
 
 
 def _result_document(result: _TestResult) -> dict[str, Any]:

@@ -44,7 +44,7 @@ def condition_problems(source: str) -> Iterator[str]:
     names_agent = bool(actions) and actions <= STATUS_ACTIONS and not any(sign in source for sign in ("!", "||", "?"))
     for comparison in comparisons:
         if problem := _problem(comparison, names_agent):
-            yield f"when compares {comparison.subject} with {comparison.text!r:.80}, which never matches: {problem}"
+            yield f"when compares {comparison.subject} with {comparison.text!r:.80}, which is impossible: {problem}"
 
 
 def _problem(comparison: Comparison, names_agent: bool) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 import subprocess
 import sys
 from dataclasses import replace
@@ -14,10 +15,12 @@ import pytest
 from tests.integration.cli.local.test_voter_files import NODE, PROPOSAL, started
 
 from agent_consensus.errors import PermitPendingError, PermitUnavailableError
+from replication._util.files import write_private
 from replication.admin.doctor.policy_status import policy_problems
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
 from replication.api.messages.cluster import FailedVote, PolicyInfo
 from replication.cli.common.main import ExitCode, main
+from replication.policy.declared_files import MAX_DECLARED_BYTES
 from replication.policy.errors import DECLARE_FILES
 from replication.policy.result import Evaluation
 from replication.testing import InProcessClient
@@ -142,3 +145,16 @@ def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
         permits.permit("agent", "read", {})
         with pytest.raises(PermitPendingError):
             permits.permit("agent", "read", {"name": "billing"}, conversation="T-1", wait=False)
+
+
+def test_backup_restores_declared_files_of_the_largest_size() -> None:
+    content = b"\xff" + bytes(MAX_DECLARED_BYTES - 1)
+    Path("model.bin").write_bytes(content)
+    Path("voter.py").write_text(f'{DATA}ACP_FILES = ["*.bin"]')
+    assert main(["init", "cluster", "--nodes", "4", "--hosts", "host-a", "--policy", "voter.py"]) == ExitCode.OK
+    write_private("passphrase", b"correct horse battery")
+    options = ["node.backup", "--node-dir", str(NODE), "--passphrase-file", "passphrase"]
+    assert main(["node", "backup", *options]) == ExitCode.OK
+    shutil.rmtree(NODE)
+    assert main(["node", "restore", *options]) == ExitCode.OK
+    assert (NODE / "policy/model.bin").read_bytes() == content
