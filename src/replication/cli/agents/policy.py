@@ -21,7 +21,6 @@ from replication._util.times import host_time_ms, parse_time_range
 from replication.admin.doctor.policy_status import describe_new_limits
 from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.evaluated_voters import node_voter, policy_voters
-from replication.cli.audit.questions import SinceOption, UntilOption
 from replication.cli.common.completion import voter_ids
 from replication.cli.common.connection import ConnectionOptions, entered_connection_options
 from replication.cli.common.host_service import NODE_USER, switch_to_service
@@ -100,8 +99,14 @@ def run_policy_test(
             max=10_000,
         ),
     ] = None,
-    since: SinceOption = None,
-    until: UntilOption = None,
+    since: Annotated[
+        str | None,
+        "With --from-cluster: start of the period, as an age such as 7d or YYYY-MM-DD[THH:MM:SS] in UTC.",
+        "TIME",
+    ] = None,
+    until: Annotated[
+        str | None, "With --from-cluster: end of the period. A date includes that whole day.", "TIME"
+    ] = None,
     fail_on_change: Annotated[bool, "With --from-cluster: fail if a past decision would change."] = False,
 ) -> CommandResult:
     """Run a policy's tests, or try the policy on past proposals.
