@@ -29,7 +29,7 @@ def cluster_tally(builder, action, target, proposer, votes):
     blocks += [
         builder.block(*builder.votes(proposal, **{value: voter}, reason="why")) for voter, value in votes.items()
     ]
-    blocks.append(builder.block(after_ms=WINDOW_MS))
+    blocks.append(builder.block(after_ms=WINDOW_MS + 1))
     [tally] = (entry.data for block in blocks for entry in block.entries if isinstance(entry.data, Tally))
     return tally
 
