@@ -11,24 +11,30 @@ from collections.abc import Sequence
 from contextlib import suppress
 from itertools import starmap
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import typer
+from msgspec import structs
 
 from acp_harness.bugs import SCENARIO_BUGS, find_bug
+from acp_harness.faults.junit import write_junit
 from acp_harness.faults.outcome import (
     COLUMNS,
     RESULT_FILE,
     RunPlan,
     RunResult,
     Status,
+    Supplied,
     overall_status,
     read_result,
     summary_row,
 )
+from acp_harness.faults.rehearsal.setup import misfit
+from acp_harness.faults.rehearsal.supplied import InputCopier, copy_inputs, policies_by_node
 from acp_harness.faults.report import RunView, load_run, write_report
 from acp_harness.faults.runner import (
     IN_NAMESPACE_VARIABLE,
+    RUN_FILE,
     execute_in_namespace,
     execute_plan,
     plan_run,
@@ -36,6 +42,7 @@ from acp_harness.faults.runner import (
     required_namespaces,
 )
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
+from acp_harness.lifetime import attaching_children
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, spinner, styled, table
 from replication.cli.common.signals import until_stopped
@@ -51,10 +58,25 @@ OutputDirOption = Annotated[
 ]
 KeepClusterOption = Annotated[bool, "Keep the node directories, including their private keys, after the run."]
 ReportOption = Annotated[Path | None, typer.Option(help="Output file for the HTML report.", metavar="FILE.html")]
+JunitOption = Annotated[
+    Path | None,
+    typer.Option(
+        help="Output file for JUnit XML, with a case for each check and expected decision.", metavar="FILE.xml"
+    ),
+]
 ScenarioDirOption = Annotated[
     Path | None, typer.Option(help="Directory of scenario files. Default: the built-in scenarios.", metavar="DIR")
 ]
 AllowNotRunOption = Annotated[bool, "Exit with code 0 instead of 4 if a run's result is NOT RUN."]
+
+
+class _Outputs(NamedTuple):
+    """The values of --output-dir, --report, --junit and --keep-cluster."""
+
+    directory: Path | None
+    report: Path | None
+    junit: Path | None
+    keep: bool
 
 
 def list_scenarios(scenario_dir: ScenarioDirOption = None) -> CommandResult:
@@ -103,10 +125,23 @@ def run(
     nodes: Annotated[int | None, "Number of nodes. Default: the scenario's cluster size."] = None,
     seed: Annotated[int | None, typer.Option(help="Random seed. Default: the scenario's seed.", min=0)] = None,
     policy: Annotated[
-        str | None,
-        "Policy of every voter, as for `acp up --policy`. A voter function votes on extra proposals, whose decisions "
-        "the run does not need. Default: a policy for the built-in calls.",
-        "POLICY",
+        list[str] | None,
+        typer.Option(
+            help="Policy of every voter, as for `acp up --policy`, or of one node, as in node-2=FILE. Can be repeated "
+            "for other nodes. Default: a policy for the built-in calls.",
+            metavar="[NODE=]POLICY",
+        ),
+    ] = None,
+    rules: Annotated[
+        Path | None, typer.Option(help="TOML file with the voting rules, as for `acp up --rules`.", metavar="FILE")
+    ] = None,
+    proposals: Annotated[
+        list[Path] | None,
+        typer.Option(
+            help="File with `[[test]]` tables, which are proposed before, during and after the faults. Their key "
+            "expect is the cluster's decision. Can be repeated. Default: proposals with random scores.",
+            metavar="FILE",
+        ),
     ] = None,
     calls: Annotated[
         list[Path] | None,
@@ -119,10 +154,13 @@ def run(
     bug: Annotated[str | None, "Name of a seeded bug to inject into every node, to test the harness itself."] = None,
     bugs: Annotated[bool, "Check that each seeded bug makes its scenario fail. Arguments are then bug names."] = False,
     runs: Annotated[int, typer.Option(help="Number of runs of each scenario, with consecutive seeds.", min=1)] = 1,
-    resume: Annotated[bool, "Skip the runs that have already finished in --output-dir."] = False,
+    resume: Annotated[
+        bool, "Skip the runs that have already finished in --output-dir. Without other input files, use its copies."
+    ] = False,
     output_dir: OutputDirOption = None,
     keep_cluster: KeepClusterOption = False,
     report: ReportOption = None,
+    junit: JunitOption = None,
     scenario_dir: ScenarioDirOption = None,
     allow_not_run: AllowNotRunOption = False,
 ) -> CommandResult:
@@ -138,17 +176,19 @@ def run(
         acp-harness run coordinator-killed
         acp-harness run my-scenario.toml --nodes 7 --output-dir runs/first
         acp-harness run process-kills --policy policy.toml --calls traces.jsonl
-        acp-harness run process-kills --policy my_voter.py
+        acp-harness run process-kills --policy a.py --policy node-2=b.py --proposals tests.toml --junit junit.xml
         acp-harness run --all --report report.html
     """
     if bugs and run_all:
         raise CallerError("--bugs and --all are mutually exclusive. --bugs without arguments tests every seeded bug.")
-    if bugs and (policy or calls):
-        raise CallerError("--bugs uses the built-in policy and calls. Omit --policy and --calls, or use --bug NAME.")
-    if calls and policy is None:
-        raise CallerError("--calls needs the policy that judges those calls. Add --policy.")
-    if policy is not None and not policy:
-        raise CallerError("--policy is empty. Specify a policy, or omit the option.")
+    has_files = bool(policy or rules or proposals or calls)
+    if bugs and (has_files or junit):
+        raise CallerError(
+            "--bugs takes no --policy, --rules, --proposals, --calls or --junit. Omit them, or use --bug NAME."
+        )
+    if (calls or proposals) and not policy:
+        raise CallerError("--calls and --proposals need the policy that judges them. Add --policy.")
+    policies = policies_by_node(policy or ())
     if bugs:
         return _run_seeded_bugs(names or [], scenario_dir, output_dir)
     if run_all == bool(names):
@@ -159,18 +199,36 @@ def run(
         scenarios = [find_scenario(name, scenario_dir) for name in names]
     else:
         scenarios = load_scenarios(scenario_directory(scenario_dir))
-    plans = [
-        plan_run(
-            scenario if nodes is None else with_nodes(scenario, nodes),
-            (scenario.seed if seed is None else seed) + repetition,
-            bug,
-            policy or "",
-            calls or (),
-        )
-        for scenario in scenarios
-        for repetition in range(runs)
-    ]
-    return _run_plans(plans, output_dir, keep=keep_cluster, report=report, allow_not_run=allow_not_run, resume=resume)
+    scenarios = [scenario if nodes is None else with_nodes(scenario, nodes) for scenario in scenarios]
+    with tempfile.TemporaryDirectory(prefix="acp-inputs-") as temporary_dir:
+        source = Path(temporary_dir)
+        copier = InputCopier(source)
+        with copier.naming_originals():
+            if resume and output_dir and not has_files:
+                supplied = _earlier_inputs(output_dir, source)
+            else:
+                supplied = copier.copy(policies, rules, proposals or (), calls or ())
+            plans = [
+                plan_run(scenario, (scenario.seed if seed is None else seed) + repetition, bug, supplied)
+                for scenario in scenarios
+                for repetition in range(runs)
+            ]
+            # Among several scenarios, one with other nodes is NOT RUN. If none fits, an option is wrong.
+            if plans and all(problems := [misfit(plan, source) for plan in plans]):
+                raise CallerError(f"Cannot run: {problems[0]}.")
+            note(*copier.notes)
+            outputs = _Outputs(output_dir, report, junit, keep_cluster)
+            return _run_plans(plans, source, outputs, allow_not_run=allow_not_run, resume=resume)
+
+
+def _earlier_inputs(output_dir: Path, target: Path) -> Supplied:
+    """Copy the files of the first run in an output directory to `target`, and return their names."""
+    for file in (*output_dir.glob(RUN_FILE), *sorted(output_dir.glob(f"*/{RUN_FILE}"))):
+        plan = read_plan(file.parent)
+        copy_inputs(plan, file.parent, target)
+        note(*([f"Using the copies of the input files in {file.parent}."] if plan.files else ()))
+        return Supplied(**{name: getattr(plan, name) for name in Supplied.__struct_fields__})
+    return Supplied()
 
 
 def _run_seeded_bugs(names: Sequence[str], scenario_dir: Path | None, output_dir: Path | None) -> CommandResult:
@@ -185,7 +243,9 @@ def _run_seeded_bugs(names: Sequence[str], scenario_dir: Path | None, output_dir
         for name in names or SCENARIO_BUGS:
             scenario, expected_check = SCENARIO_BUGS[name]
             plan = plan_run(find_scenario(scenario, scenario_dir), None, name)
-            result = _run_plan(plan, (output_dir or Path(temporary_dir)) / name, f"{name}: {scenario}", keep=False)
+            result = _run_plan(
+                plan, Path(), (output_dir or Path(temporary_dir)) / name, f"{name}: {scenario}", keep=False
+            )
             results[name] = result
             if not any(check.name == expected_check and check.status is Status.FAILED for check in result.checks):
                 missed.append(name)
@@ -204,21 +264,28 @@ def replay(
     output_dir: OutputDirOption = None,
     keep_cluster: KeepClusterOption = False,
     report: ReportOption = None,
+    junit: JunitOption = None,
     allow_not_run: AllowNotRunOption = False,
 ) -> CommandResult:
     """Repeat an earlier run with the same scenario, seed and fault schedule.
 
-    The run uses a new cluster. The timing of real processes varies, so the result can differ.
+    The run uses a new cluster, and the copies of the policies, voting rules, proposals and calls in RUN_DIR.
+    The timing of real processes varies, so the result can differ.
 
     Examples:
         acp-harness replay runs/first --output-dir runs/second
     """
-    return _run_plans([read_plan(run_dir)], output_dir, keep=keep_cluster, report=report, allow_not_run=allow_not_run)
+    plan = read_plan(run_dir)
+    with tempfile.TemporaryDirectory(prefix="acp-inputs-") as source:
+        copy_inputs(plan, run_dir, Path(source))
+        outputs = _Outputs(output_dir, report, junit, keep_cluster)
+        return _run_plans([plan], Path(source), outputs, allow_not_run=allow_not_run)
 
 
 def report(
     run_dir: Annotated[Path, typer.Argument(help="Directory of a run, or of several runs.", metavar="RUN_DIR")],
     report: ReportOption = None,
+    junit: JunitOption = None,
 ) -> CommandResult:
     """Show the result of a finished run and write its HTML report.
 
@@ -232,37 +299,44 @@ def report(
     views = [load_run(path.parent) for path in nested_results] or [load_run(run_dir)]
     report_file = report or run_dir / "report.html"
     write_report(report_file, views)
+    if junit is not None:
+        write_junit(junit, [view.result for view in views])
     summary = _summarize([view.result for view in views], messages=[f"Report: {report_file}"])
     summary.code = ExitCode.OK
     return summary
 
 
 def _run_plans(
-    plans: Sequence[RunPlan],
-    output_dir: Path | None,
-    *,
-    keep: bool,
-    report: Path | None,
-    allow_not_run: bool,
-    resume: bool = False,
+    plans: Sequence[RunPlan], source: Path, outputs: _Outputs, *, allow_not_run: bool, resume: bool = False
 ) -> CommandResult:
-    """Execute plans sequentially, write their reports, and return the summary."""
+    """Execute plans sequentially, write their reports, and return the summary. `source` has the plans' files."""
+    output_dir, report, junit, keep = outputs
     base = output_dir or Path(tempfile.mkdtemp(prefix="acp-harness-"))
+    run_dirs = [
+        base if len(plans) == 1 else base / f"{number:02d}-{plan.scenario.name}" for number, plan in enumerate(plans, 1)
+    ]
+    finished = [resume and _has_finished(plan, run_dir) for plan, run_dir in zip(plans, run_dirs, strict=True)]
     results: list[RunResult] = []
     views: list[RunView] = []
     try:
-        for number, plan in enumerate(plans, 1):
-            run_dir = base if len(plans) == 1 else base / f"{number:02d}-{plan.scenario.name}"
-            if resume and _has_finished(plan, run_dir):
-                results.append(read_result(run_dir))
-                continue
-            result = _run_plan(plan, run_dir, f"[{number}/{len(plans)}] {plan.scenario.name}", keep=keep)
-            results.append(result)
-            views = [*(views if report else []), load_run(run_dir)]
-            write_report(run_dir / "report.html", views[-1:])
-            if report is not None:
+        for number, (plan, run_dir, has_finished) in enumerate(zip(plans, run_dirs, finished, strict=True), 1):
+            if not has_finished:
+                if resume and run_dir.exists():
+                    shutil.rmtree(run_dir)
+                _run_plan(plan, source, run_dir, f"[{number}/{len(plans)}] {plan.scenario.name}", keep=keep)
+            results.append(read_result(run_dir))
+            if junit is not None:  # After an interruption, the file must not look as if everything had passed.
+                waiting = (
+                    RunResult(plan=plan, status=Status.NOT_RUN, reasons=("the run has not finished",))
+                    for plan in plans[number:]
+                )
+                write_junit(junit, [*results, *waiting])
+            if report is not None or not has_finished:
+                views = [*(views if report else []), load_run(run_dir)]
+                write_report(run_dir / "report.html", views[-1:])
+            if report is not None and (not has_finished or number == len(plans) or not finished[number]):
                 write_report(report, views)
-            if output_dir is None and len(plans) > 1 and not keep and result.status is Status.PASSED:
+            if output_dir is None and len(plans) > 1 and not keep and results[-1].status is Status.PASSED:
                 shutil.rmtree(run_dir, ignore_errors=True)
     finally:
         if output_dir is None:
@@ -273,14 +347,15 @@ def _run_plans(
     return _summarize(results, messages=messages, allow_not_run=allow_not_run)
 
 
-def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunResult:
+def _run_plan(plan: RunPlan, source: Path, directory: Path, title: str, *, keep: bool) -> RunResult:
     """Execute one plan in a new directory, printing each event and, on a terminal, a live status line."""
     if directory.exists() and (not directory.is_dir() or any(directory.iterdir())):
         raise OperatorError(f"{directory} exists and is not an empty directory. Choose a different --output-dir.")
     if required_namespaces(plan.scenario) and IN_NAMESPACE_VARIABLE not in os.environ:
-        return until_stopped(execute_in_namespace(plan, directory, keep=keep))
+        with attaching_children():
+            return until_stopped(execute_in_namespace(plan, directory, source=source, keep=keep))
     note(title)
-    with spinner(title) as status_line:
+    with spinner(title) as status_line, attaching_children():
 
         def progress(text: str, *, transient: bool = False) -> None:
             if transient:
@@ -288,7 +363,7 @@ def _run_plan(plan: RunPlan, directory: Path, title: str, *, keep: bool) -> RunR
             else:
                 note(text)
 
-        result = until_stopped(execute_plan(plan, directory, progress, keep=keep))
+        result = until_stopped(execute_plan(plan, directory, progress, source=source, keep=keep))
     note(f"{title}: {result.status.upper()} ({result.seconds:.1f} s)", *(f"  {reason}" for reason in result.reasons))
     return result
 
@@ -338,12 +413,17 @@ def _describe_injections(kind: str, counts: Counter[str]) -> str:
 
 
 def _has_finished(plan: RunPlan, directory: Path) -> bool:
-    """Return whether the directory has the result of this plan, and delete the directory if the run was interrupted."""
-    if not directory.exists():
+    """Return whether the directory has the result of this plan, or raise OperatorError if it is another plan's."""
+    if not directory.exists() or not any(directory.iterdir()):
         return False
-    if read_plan(directory) != plan:
-        raise OperatorError(f"{directory} belongs to a different scenario, seed or size. Choose a new --output-dir.")
-    if (directory / RESULT_FILE).is_file():
-        return True
-    shutil.rmtree(directory)
-    return False
+    earlier = read_plan(directory)
+    if structs.replace(earlier, files=plan.files) != plan:
+        raise OperatorError(
+            f"{directory} belongs to a different scenario, seed, size or set of inputs. Choose a new --output-dir."
+        )
+    if changed := sorted({name for name, _ in earlier.files.items() ^ plan.files.items()}):
+        raise OperatorError(
+            f"{directory} was run with another {changed[0]}. Choose a new --output-dir, or omit the input files to "
+            "resume with the earlier ones."
+        )
+    return (directory / RESULT_FILE).is_file()

@@ -116,7 +116,8 @@ def _replay(seed: int, lowest: int, highest: int) -> CommandResult:
         "height": result.height,
         "fired": result.fired,
     }
-    end = f"seed {seed_name(seed, lowest, highest)}: height {result.height}, {result.events} events, trace {result.digest}"
+    name = seed_name(seed, lowest, highest)
+    end = f"seed {name}: height {result.height}, {result.events} events, trace {result.digest}"
     return CommandResult(
         document,
         *scenario.describe().split("\n"),

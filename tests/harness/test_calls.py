@@ -2,34 +2,29 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import subprocess
-import sys
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.harness.own_files import inputs_of, node_policy
 from tests.support.scenario_runs import ScenarioRun
 
 from acp_harness.__main__ import main
-from acp_harness.faults.call_inputs import OWN_AGENT, load_inputs
+from acp_harness.faults.call_inputs import OWN_AGENT
 from acp_harness.faults.checks import check_service, run_checks
 from acp_harness.faults.outcome import RunResult, Status, evaluate_run
 from acp_harness.faults.report import RunView, write_report
 from acp_harness.faults.runner import plan_run
 from acp_harness.faults.scenario import find_scenario
 from acp_harness.faults.settings import Expectations
-from acp_harness.faults.workload import SAMPLE_PREFIX
 from acp_harness.simulation.limit_invariant import ExpectedCharge
-from replication.policy.file.loading import parse_policy, read_policy
-from replication.policy.source_files import SourceFiles, write_copy
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
 DENY_ALL = '[tools."*"]\ndeny = true\n'
-POLICY = """mode = "shadow"
+POLICY = """
 tools.search.reads = true
 tools."*".deny = ['!(tool == "search")']
 proposal = [{ when = "true", vote = "none" }]
@@ -110,54 +105,22 @@ def test_report_shows_calls_with_escaped_arguments(tmp_path: Path) -> None:
 
 
 def test_supplied_calls_get_the_verdicts_of_the_supplied_policy(tmp_path: Path) -> None:
-    omitted = 'tools.search.approvers = { group = "x", count = 1 }'
-    (tmp_path / "mine.toml").write_text('approvers = { group = "x", count = 1 }\n' + POLICY + omitted)
+    (tmp_path / "mine.toml").write_text(POLICY)
     (tmp_path / "calls.jsonl").write_text(trace("search", "erase"))
-    scenario = find_scenario("coordinator-killed")
-    plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])
-    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
+    inputs = inputs_of(tmp_path, policy="mine.toml", calls=("calls.jsonl",))
     calls = [(judged.call.agent, judged.call.tool, judged.verdict.value) for judged in inputs.calls]
     assert calls == [("support", "search", "allow"), ("support", "erase", "deny")]
-    inputs.write_policy()
-    own, supplied = (file.content for file in parse_policy(read_policy(tmp_path / "policy")).files)
-    assert (own.proposal[0].vote, supplied.is_shadow, supplied.quarantine.threshold) == ("approve", False, 0)
-    assert supplied.approvers is None
-    assert supplied.tools == parse_policy({"": POLICY}).files[0].content.tools
-
-
-@pytest.mark.parametrize("file", ["my-voter.py", "mine.toml"])
-@pytest.mark.parametrize(("scenario", "otherwise"), [("coordinator-killed", "approve"), ("voter-manual-votes", None)])
-def test_supplied_voter_function_sees_only_the_samples(
-    file: str, scenario: str, otherwise: str | None, tmp_path: Path
-) -> None:
-    (tmp_path / "my-voter.py").write_text("def vote(proposal):\n    return 'reject'\n")
-    (tmp_path / "mine.toml").write_text('voter = { entry = "my-voter:vote", timeout_seconds = 7 }')
-    plan = plan_run(find_scenario(scenario), policy=str(tmp_path / file))
-    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
-    inputs.write_policy()
-    write_copy(tmp_path / "node", SourceFiles.read(tmp_path / "policy").copy)
-    voter = parse_policy(read_policy(tmp_path / "node")).voter
-    assert voter is not None
-    assert (inputs.has_function, voter.timeout_seconds) == (True, 7 if file == "mine.toml" else 60)
-    program = (
-        f"from {voter.entry.replace(':', ' import ')}\nfrom types import SimpleNamespace\n"
-        f"print(*(vote(SimpleNamespace(target=target)) for target in ('{SAMPLE_PREFIX}1', 'read-agent-1')))"
-    )
-    answers = subprocess.check_output([sys.executable, "-c", program], cwd=tmp_path / "node", text=True)
-    assert answers == f"reject {otherwise}\n"
+    assert [file.text for file in node_policy(inputs).files] == [POLICY]
 
 
 def test_supplied_limit_stays_in_force_and_changes_no_expected_verdict(tmp_path: Path) -> None:
     (tmp_path / "mine.toml").write_text(POLICY + 'tools.search.limit = { max = 1, window = "1h" }')
     (tmp_path / "calls.jsonl").write_text(trace("search", "search", "erase"))
-    scenario = find_scenario("coordinator-killed")
-    plan = plan_run(scenario, policy=str(tmp_path / "mine.toml"), calls=[tmp_path / "calls.jsonl"])
-    inputs = asyncio.run(load_inputs(plan, tmp_path / "policy"))
+    inputs = inputs_of(tmp_path, policy="mine.toml", calls=("calls.jsonl",))
     limited = ("support", "allow", (ExpectedCharge("mine.toml:search", Decimal(1), Decimal(1), 3_600_000, "deny"),))
     calls = [(judged.call.agent, judged.verdict.value, judged.charges) for judged in inputs.calls]
     assert calls == [limited, limited, ("support", "deny", ()), (OWN_AGENT, "allow", ())]
-    inputs.write_policy()
-    supplied = parse_policy(read_policy(tmp_path / "policy")).select("support")
+    supplied = node_policy(inputs).select("support")
     assert supplied is not None
     assert [limit.max for limit in supplied.content.tools["search"].limits] == [1]
 
@@ -178,6 +141,7 @@ def test_call_under_a_supplied_limit_may_be_refused_but_never_runs_uncharged(eve
     ("policy", "calls", "code"),
     [
         (None, trace("search"), "POLICY_INVALID"),
+        ('mode = "shadow"' + POLICY, trace("search"), "POLICY_INVALID"),
         ("[[rule", trace("search"), "POLICY_INVALID"),
         (POLICY.replace("==", "==="), trace("search"), "POLICY_INVALID"),
         (POLICY.replace('== "search"', "> 1"), trace("search"), "POLICY_INVALID"),
@@ -187,7 +151,18 @@ def test_call_under_a_supplied_limit_may_be_refused_but_never_runs_uncharged(eve
         (DENY_ALL, trace("search"), "TRACE_INVALID"),
         (POLICY + 'tools.search.limit = { sum = "args.n", max = 1, window = "1h" }', trace("search"), "TRACE_INVALID"),
     ],
-    ids=["no-policy", "not-toml", "not-cel", "rule-fails", "no-calls", "empty", "truncated", "all-denied", "no-amount"],
+    ids=[
+        "no-policy",
+        "shadow",
+        "not-toml",
+        "not-cel",
+        "rule-fails",
+        "no-calls",
+        "empty",
+        "truncated",
+        "all-denied",
+        "no-amount",
+    ],
 )
 def test_run_with_bad_input_fails_before_it_writes_anything(
     policy: str | None, calls: str | None, code: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]

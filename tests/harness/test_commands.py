@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 
@@ -41,10 +43,10 @@ def runs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[RunPlan, Path]]:
     status_by_seed = {1: Status.PASSED, 2: Status.FAILED, 3: Status.NOT_RUN}
 
     async def execute_plan(
-        plan: RunPlan, directory: Path, progress: ProgressCallback, *, keep: bool = False
+        plan: RunPlan, directory: Path, progress: ProgressCallback, *, source: Path, keep: bool = False
     ) -> RunResult:
         started.append((plan, directory))
-        write_plan(plan, directory)
+        write_plan(plan, directory, source)
         progress("3 decisions", transient=True)
         progress("  0.10 s  kill injected: node-1")
         status = status_by_seed[plan.seed]
@@ -89,6 +91,22 @@ def test_faults_command_shows_kinds_with_their_keys(capsys: pytest.CaptureFixtur
         (["run", "nothing.toml"], ExitCode.OPERATOR, "cannot be read"),
         (["run", "coordinator-killed", "--nodes", "99"], ExitCode.OPERATOR, "Choose 1 to 31"),
         (["run", "process-operator-errors", "--nodes", "3"], ExitCode.OPERATOR, "unknown target 'node-4'"),
+        (
+            ["run", "voter-twin", "--policy", "manual", "--policy", "b.py"],
+            ExitCode.USAGE,
+            "every node both manual and b.py",
+        ),
+        (["run", "voter-twin", "--policy", "node-2=a", "--policy", "node-2=b"], ExitCode.USAGE, "node-2 both a and b"),
+        (["run", "voter-twin", "--policy", "node-2="], ExitCode.USAGE, "names no policy"),
+        (["run", "voter-twin", "--policy", "manual", "--policy", "node-5=manual"], ExitCode.USAGE, "names node-5"),
+        (
+            ["run", "voter-twin", "--nodes", "5", "--policy", "node-5=manual"],
+            ExitCode.USAGE,
+            "node-1 of voter-twin has no",
+        ),
+        (["run", "voter-twin", "--policy", "node-2=nothing.py"], ExitCode.OPERATOR, "does not exist"),
+        (["run", "voter-twin", "--proposals", "tests.toml"], ExitCode.USAGE, "Add --policy"),
+        (["run", "voter-twin", "--rules", "nothing.toml"], ExitCode.OPERATOR, "cannot be read"),
         (["list", "--scenario-dir", "nowhere"], ExitCode.OPERATOR, "is not a directory"),
         (["replay", "nowhere"], ExitCode.OPERATOR, "Cannot read the run plan"),
         (["report", "nowhere"], ExitCode.OPERATOR, "Cannot read the run result"),
@@ -189,6 +207,77 @@ def test_run_command_with_resume_repeats_only_unfinished_runs(
     assert "belongs to a different scenario" in capsys.readouterr().err
     assert main(["run", str(scenario), "--resume"]) == ExitCode.USAGE
     assert len(runs) == 4
+
+
+def test_resumed_run_has_the_skipped_runs_in_its_reports(
+    scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path
+) -> None:
+    many = ["run", str(scenario), "--runs", "3", "--output-dir", str(tmp_path / "soak")]
+    main(many)
+    (runs[1][1] / "result.json").unlink()
+    for name in "partly", "wholly":
+        page, junit = tmp_path / f"{name}.html", tmp_path / f"{name}.xml"
+        main([*many, "--resume", "--report", str(page), "--junit", str(junit)])
+        assert "3 fault scenario runs" in page.read_text()
+        suites = [(suite.attrib["name"], suite.attrib["failures"]) for suite in ElementTree.parse(junit).getroot()]
+        assert suites == [("small (seed 1)", "0"), ("small (seed 2)", "1"), ("small (seed 3)", "0")]
+    main(["report", str(tmp_path / "soak"), "--junit", str(tmp_path / "again.xml")])
+    assert (tmp_path / "again.xml").read_text() == junit.read_text()
+
+
+OWN_FILES = {
+    "voter.py": "import helper\n",
+    "helper.py": "",
+    "rules.toml": "",
+    "tests.toml": 'test = [{ action = "escalate", expect = "none" }]\n',
+    "traces/calls.jsonl": '{"messages": [{"role": "assistant", "tool_calls": [{"id": "1", "type": "function", '
+    '"function": {"name": "search", "arguments": "{}"}}]}]}\n',
+}
+
+
+def save_own_files(directory: Path) -> list[str]:
+    """Write a file of each kind, and return the options that name them."""
+    (directory / "traces").mkdir(parents=True)
+    for name, text in {**OWN_FILES, "traces/secret.txt": "", "unused.py": ""}.items():
+        (directory / name).write_text(text)
+    options = "--policy {0}/voter.py --rules {0}/rules.toml --proposals {0}/tests.toml --calls {0}/traces"
+    return options.format(directory).split()
+
+
+@pytest.mark.parametrize("changed", OWN_FILES)
+def test_resume_with_a_changed_input_is_refused(
+    changed: str, scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["run", str(scenario), "--output-dir", str(tmp_path / "run"), *save_own_files(tmp_path / "mine")]
+    assert main(command) == ExitCode.OK
+    (tmp_path / "mine" / changed).write_text(OWN_FILES[changed] + "\n")
+    capsys.readouterr()
+    assert main([*command, "--resume"]) == ExitCode.OPERATOR
+    assert Path(changed).name in capsys.readouterr().err.partition("another")[2]
+    assert (len(runs), (tmp_path / "run/result.json").exists()) == (1, True)
+
+
+def test_resume_and_replay_need_only_the_output_directory(
+    scenario: Path, runs: list[tuple[RunPlan, Path]], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["run", str(scenario), "--output-dir", str(tmp_path / "run"), *save_own_files(tmp_path / "mine")])
+    assert "helper.py, voter.py" in capsys.readouterr().err
+    assert sorted(Path(name).name for name in runs[0][0].files) == sorted(
+        ["policy.toml", *(Path(name).name for name in OWN_FILES)]
+    )
+    assert str(tmp_path) not in (tmp_path / "run/run.json").read_text()
+    shutil.rmtree(tmp_path / "mine")
+    moved = (tmp_path / "run").rename(tmp_path / "moved")
+    (moved / "result.json").unlink()
+    resume = ["run", str(scenario), "--output-dir", str(moved), "--resume"]
+    assert main(resume) == ExitCode.OK
+    assert main([*resume, *save_own_files(tmp_path / "elsewhere")]) == ExitCode.OK
+    assert main(["replay", str(moved), "--output-dir", str(tmp_path / "again")]) == ExitCode.OK
+    assert [plan for plan, _ in runs] == 3 * [runs[0][0]]
+    assert (tmp_path / "again/inputs/policy/voter.py").read_text() == OWN_FILES["voter.py"]
+    (moved / "inputs/policy/helper.py").write_text("edited = True")
+    assert main(["replay", str(moved)]) == ExitCode.OPERATOR
+    assert "helper.py is missing or was edited" in " ".join(capsys.readouterr().err.split())
 
 
 def test_replay_command_reuses_scenario_seed_and_schedule(

@@ -24,13 +24,13 @@ def code_blocks(language: str) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", GUIDE, flags=re.MULTILINE | re.DOTALL)
 
 
-GUIDE_COMMANDS = re.findall(r"(?:^|`)(acp-harness [^`\n]+)", GUIDE, flags=re.MULTILINE)
+GUIDE_COMMANDS = re.findall(r"(?:^|`)(acp-harness [^`\n]+)", GUIDE.replace("\\\n", ""), flags=re.MULTILINE)
 
 
 @pytest.fixture
 def example_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Save the guide's example scenario in a temporary working directory, as the guide instructs."""
-    (text,) = code_blocks("toml")
+    text = code_blocks("toml")[0]
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "slow-network.toml"
     path.write_text(text, encoding="utf-8")

@@ -101,6 +101,7 @@ class Agents:
         self.now_ms = now_ms
         self.has_built_in_policy = inputs.has_built_in_policy
         self._calls = inputs.calls
+        self._families = {judged.call.agent.partition("/")[0] for judged in inputs.calls}
         positions = defaultdict[VerdictValue, list[int]](list)
         for position, call in enumerate(inputs.calls):
             positions[VerdictValue.LIMITED if call.charges else call.verdict].append(position)
@@ -286,6 +287,11 @@ class Agents:
     def _turn_of(self, call: Call) -> asyncio.Lock:
         # A hold affects all calls of an agent and its sub-agents, so these calls must not overlap.
         return self._turns[call.record.agent.partition("/")[0]]
+
+    def turn_for_holds(self, agent: str) -> AbstractAsyncContextManager[object]:
+        """Return a context in which no call relies on the holds of an agent, so that others can change them."""
+        family = agent.partition("/")[0]
+        return self._turns[family] if family in self._families else nullcontext()
 
 
 @dataclass(frozen=True, slots=True)

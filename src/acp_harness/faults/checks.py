@@ -19,13 +19,15 @@ from functools import cached_property, wraps
 from itertools import combinations, pairwise
 from typing import Any, Final, TypeAlias
 
+from msgspec import structs
+
 from acp_harness.faults.actions import ActionRecord
 from acp_harness.faults.call_inputs import BUILT_IN_LIMIT
 from acp_harness.faults.calls import CallPlan, CallRecord, Event
-from acp_harness.faults.outcome import MAX_VIOLATIONS_SHOWN, CheckResult, Status
+from acp_harness.faults.outcome import CheckResult, Status, check_result
 from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import FILLER_TARGET
-from acp_harness.faults.workload import SAMPLE_PREFIX, Operation, OperationOutcome, decision_times
+from acp_harness.faults.workload import Operation, OperationOutcome, decision_times
 from acp_harness.simulation.checkers import StatementHistory
 from acp_harness.simulation.limit_invariant import KnownRequests, LimitInvariant
 from replication._util.codec import decode
@@ -102,25 +104,20 @@ class AuditLogExport:
         }
 
     @cached_property
-    def votes(self) -> list[tuple[str, str, str]]:
-        """The (proposal ID, voter, value) of each counted vote, in order. A later vote replaces an earlier vote."""
+    def recorded_votes(self) -> list[tuple[str, str, Vote]]:
+        """The proposal ID, the voter and the vote of each counted or late vote, in order."""
         return [
-            (name, entry.actor_id, vote.value)
+            (name, entry.actor_id, vote)
             for entry in self.entries
             if isinstance(entry.data, CommittedBallot)
             for vote, name in zip(entry.data.ballot.votes, entry.data.proposals, strict=True)
-            if name and not vote.late  # The ID is empty for a vote that did not count.
+            if name  # The ID is empty for a vote that was not recorded.
         ]
 
     @cached_property
-    def votes_on_samples(self) -> list[Vote]:
-        """The counted votes and the late votes on the proposals that the workload has made for a voter function."""
-        samples = {name for name, proposal in self.proposals.items() if proposal.target.startswith(SAMPLE_PREFIX)}
-        ballots = (entry.data for entry in self.entries if isinstance(entry.data, CommittedBallot))
-        named = (
-            pair for committed in ballots for pair in zip(committed.ballot.votes, committed.proposals, strict=True)
-        )
-        return [vote for vote, name in named if name in samples]
+    def votes(self) -> list[tuple[str, str, str]]:
+        """The (proposal ID, voter, value) of each counted vote, in order. A later vote replaces an earlier vote."""
+        return [(name, voter, vote.value) for name, voter, vote in self.recorded_votes if not vote.late]
 
     @cached_property
     def receipts(self) -> Counter[str]:
@@ -242,11 +239,9 @@ def check(name: str, description: str) -> Callable[[Callable[[RunData], Findings
                 examined.append((yield from find_violations(run_data)))
 
             violations = tuple(dict.fromkeys(generate()))
-            if len(violations) > MAX_VIOLATIONS_SHOWN:
-                violations = (*violations[:MAX_VIOLATIONS_SHOWN], f"and {len(violations) - MAX_VIOLATIONS_SHOWN} more")
             count, label = examined[0]
-            status = Status.FAILED if violations else Status.PASSED if count else Status.NOT_RUN
-            return CheckResult(name, description, status, f"{count} {label}", violations)
+            result = check_result(name, description, f"{count} {label}", violations)
+            return result if violations or count else structs.replace(result, status=Status.NOT_RUN)
 
         run_check.__doc__ = description
         CHECKS[name] = run_check
@@ -261,6 +256,8 @@ def run_checks(run_data: RunData) -> list[CheckResult]:
     has_limits = any(call.charges for call in run_data.calls)
     inapplicable = (check_granted_calls,) if has_limits else (check_limited_calls, check_granted_calls)
     omitted: list[Check] = [] if run_data.has_built_in_policy else [*inapplicable]
+    if len(run_data.voters) == 1:  # The only voter has no peer to agree with.
+        omitted.append(check_agreement)
     if not run_data.genesis.epoch.executors and not run_data.actions:
         omitted += check_action_order, check_action_completion, check_action_repeats
     return [run_check(run_data) for run_check in CHECKS.values() if run_check not in omitted]
@@ -334,7 +331,7 @@ _IMMUTABLE_FIELDS: Final = ("digest", "proposer", "action", "target", "request_i
 def check_durability(run_data: RunData) -> Findings:
     acknowledged = run_data.successful("propose", "submit", "vote", "execute")
     for node, export in sorted(run_data.exports.items()):
-        voted = {(name, voter) for name, voter, _ in export.votes}
+        voted = {(name, voter) for name, voter, _ in export.recorded_votes}
         for operation in acknowledged:
             if missing := _missing_write(operation, export, voted):
                 yield (

@@ -26,6 +26,7 @@ from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.kinds.node_faults import LieToClients
 from acp_harness.faults.operators import Operators
 from acp_harness.faults.outcome import RunPlan, write_lines
+from acp_harness.faults.rehearsal.decisions import DecisionHistory, DecisionTester
 from acp_harness.faults.testbed.cluster import ClusterUnderTest, CommandError, Sample, running, sample
 from acp_harness.faults.workload import Operation, Workload, decision_times
 from agent_consensus import PermitClient
@@ -51,10 +52,18 @@ class ClusterRun:
     """A running cluster with its clients and its faults. The histories and exports go into `directory`."""
 
     def __init__(
-        self, plan: RunPlan, inputs: CallInputs, cluster: ClusterUnderTest, admin: AsyncClient, directory: Path
+        self,
+        plan: RunPlan,
+        inputs: CallInputs,
+        cluster: ClusterUnderTest,
+        admin: AsyncClient,
+        directory: Path,
+        decisions: DecisionHistory,
     ) -> None:
         scenario = plan.scenario
+        rehearsal = inputs.rehearsal
         self.plan = plan
+        self.decisions = decisions
         self.cluster = cluster
         self.directory = directory
         self.expect = scenario.expect.scaled(cluster.slowdown)
@@ -68,17 +77,34 @@ class ClusterRun:
             plan.seed,
             cluster.now_ms,
             is_manual=not inputs.approves_proposals,
-            has_function=inputs.has_function,
+            has_manual_voter=any(not policy.file for policy in inputs.policies.values()),
+            has_samples=bool(rehearsal.deciding) and not rehearsal.tests,
+            actions=rehearsal.actions,
         )
         self.operators = Operators(admin, self.workload)
         self.agents = Agents(PermitClient(cluster.sidecar_address), self.operators, inputs, cluster.now_ms)
         self.actions = ActionWorkload(cluster)
+        self.tester = DecisionTester(
+            rehearsal,
+            cluster,
+            decisions,
+            lambda: self._healed_voters,
+            self.agents.turn_for_holds,
+            self.expect.recovery_seconds,
+        )
         cluster.workload, cluster.operators, cluster.test_plan = self.workload, self.operators, self.agents.test_plan
         cluster.copy_during_approval = self.agents.copy_during_approval
         self.services: dict[str, str] = {}
         """For permits, reviews, holds and governance, why each failed after healing, or an empty string if it works."""
         self._healed_ms = 0.0
         self._converged_ms: float | None = None
+
+    async def test_without_faults(self) -> None:
+        """Propose the user's tests. The run's clock starts afterwards, so that a slow voter shortens no fault."""
+        await self.tester.before()
+        self.cluster.began = time.monotonic()
+        for operation in self.workload.operations:
+            operation.start_ms = operation.end_ms = 0.0
 
     async def inject_and_recover(self) -> None:
         """Run the fault phase under load, heal the cluster, wait for it to recover, and test its services."""
@@ -89,9 +115,11 @@ class ClusterRun:
         self.agents.start(settings.agents, self.plan.seed)
         self.actions.start(self.plan.seed)
         self.injector.start()
+        self.tester.start(self.plan.schedule)
         await asyncio.sleep(max(settings.duration_seconds - cluster.now_ms() / 1000, 0))
         await self.injector.heal()
         self._healed_ms = cluster.now_ms()
+        self.tester.end_fault_phase()
         self.agents.stop()
         self.actions.stop()
         cluster.log_event("fault phase ended; waiting for recovery")
@@ -102,6 +130,7 @@ class ClusterRun:
         await self.workload.stop()
         self._converged_ms = cluster.now_ms() if await self._converge() else None
         await self.actions.finish(self.expect.recovery_seconds)
+        await self.tester.finish()
         # A change of the voting rules begins an epoch, after which `acp node restore` refuses the earlier copy.
         keeps_epoch = any(isinstance(log.fault, RestoreVoter) for log in self.plan.schedule)
         self.services = await self.agents.test_services(self.expect.recovery_seconds, keeps_epoch=keeps_epoch)
@@ -139,11 +168,13 @@ class ClusterRun:
 
     async def close(self) -> None:
         """Cancel the clients and the faults, and save the histories."""
-        clients = self.workload.abandon(), self.agents.abandon(), self.actions.abandon()
+        clients = self.workload.abandon(), self.agents.abandon(), self.actions.abandon(), self.tester.abandon()
         await asyncio.gather(*clients, self.injector.close(), return_exceptions=True)
         write_lines(self.directory / "history.jsonl", self.workload.operations)
         write_lines(self.directory / "calls.jsonl", self.agents.records)
         write_lines(self.directory / "samples.jsonl", self.samples)
+        if self.decisions.attempts:
+            write_lines(self.directory / "decisions.jsonl", self.decisions.attempts)
         if self.cluster.executors:
             write_lines(self.directory / "actions.jsonl", self.actions.records())
 
@@ -170,11 +201,15 @@ class ClusterRun:
 
 @asynccontextmanager
 async def cluster_run(
-    plan: RunPlan, inputs: CallInputs, directory: Path, progress: ProgressCallback, began: float | None = None
+    plan: RunPlan,
+    inputs: CallInputs,
+    directory: Path,
+    progress: ProgressCallback,
+    predecessor: ClusterRun | None = None,
 ) -> AsyncIterator[ClusterRun]:
     """Start the cluster in `directory`/cluster. When the context exits, stop the cluster and save its histories.
 
-    `began` is the monotonic time from which the histories count. It defaults to the time when the cluster is ready.
+    The histories count from the time when the cluster is ready, or else continue those of `predecessor`.
     """
     scenario = plan.scenario
     progress(f"starting {scenario.cluster.nodes} nodes", transient=True)
@@ -188,11 +223,19 @@ async def cluster_run(
         instrumented=Requirement.INSTRUMENTATION in requirements,
         volumes=Requirement.VOLUMES in requirements,
         new_nodes=Requirement.NEW_NODES in requirements,
+        script=inputs.rehearsal.script,
     ) as cluster:
+        cluster.policies = dict(inputs.policies)
         admin = await cluster.connect("admin", timeout_seconds=scenario.workload.timeout_seconds)
         cluster.log_event = lambda text: progress(f"  {cluster.now_ms() / 1000:7.2f} s  {text}")
-        cluster.began = began or cluster.began
-        run = ClusterRun(plan, inputs, cluster, admin, directory)
+        run = ClusterRun(
+            plan, inputs, cluster, admin, directory, predecessor.decisions if predecessor else DecisionHistory()
+        )
+        if predecessor:
+            cluster.began = predecessor.cluster.began
+        elif inputs.rehearsal.tests:
+            progress("proposing the tests without faults", transient=True)
+            await run.test_without_faults()
         background = asyncio.gather(sample(cluster, run.samples), run.monitor(progress))
         try:
             yield run

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from acp_harness.faults.testbed.control import ArmedFault, FaultControl
+from acp_harness.faults.testbed.control import SCRIPT_FILE, ArmedFault, FaultControl
 from acp_harness.lifetime import attaching_children, end_with_parent
 
 
@@ -90,6 +90,10 @@ def install(control_dir: Path) -> FaultControl:
     from acp_harness.faults.hooks import install_hooks
 
     install_hooks(control)
+    if (control_dir / SCRIPT_FILE).exists():
+        from acp_harness.faults.rehearsal.node_side import install_rehearsal
+
+        install_rehearsal(control)
     # The first call imports every fault class. In a running coordinator, that pause could cause a view change.
     decode_faults(b"{}")
     control.next_poll = 0.0

@@ -28,7 +28,7 @@ from replication.protocol.schema.tool_calls.grants import Grant
 from replication.protocol.schema.tool_calls.permits import PermitVerdict
 from replication.protocol.schema.voting_rules import ClusterRules
 
-_FAILURES: Final = (RemoteError, ResponseError, VerificationError)
+FAILURES: Final = (RemoteError, ResponseError, VerificationError)
 """The errors of a call to a node that is down or lies."""
 
 
@@ -67,23 +67,20 @@ class Operators:
         `options` are those of `AsyncClient.propose`.
 
         Raises:
-            InjectionError: The supplied policy rejects the proposal.
+            InjectionError: The voters reject the proposal.
         """
         while True:
-            proposal_id = await self._submit(action, target, evidence, options)
+            proposal_id = await self.submit(action, target, evidence, options, new_request_id())
             decision = await self.decide(proposal_id, VoteValue.APPROVE)
             if decision is Decision.APPROVED:
                 return proposal_id
             if decision is Decision.REJECTED:
-                raise InjectionError(
-                    f"the policy rejected the proposal to {action} {target}; let it approve holds and releases, or "
-                    "leave them undecided"
-                )
+                raise InjectionError(f"the voters rejected the harness's own proposal to {action} {target}")
 
     async def grant(self, grant: Grant) -> str:
         """Get a grant approved, and return its proposal ID."""
         while True:
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 proposal = await self.client.propose_grant(grant)
                 if await self.decide(proposal.id, VoteValue.APPROVE) is Decision.APPROVED:
                     return proposal.id
@@ -92,7 +89,7 @@ class Operators:
     async def revoke(self, proposal_id: str) -> None:
         """Revoke a grant at the first node that can commit the revocation."""
         for endpoint in cycle(self.client.config.endpoints):
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 await self.client.revoke_grant(proposal_id, node=endpoint.voter_id, timeout_seconds=READ_SECONDS)
                 return
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
@@ -116,14 +113,17 @@ class Operators:
 
     async def _rules(self) -> ClusterRules:
         while True:
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 return (await self.client.epoch()).rules
             await asyncio.sleep(ERROR_PAUSE_SECONDS)
 
-    async def _submit(self, action: str, target: str, evidence: dict[str, Any] | None, options: dict[str, Any]) -> str:
-        request = {"request_id": new_request_id(), "action": action, "target": target}
+    async def submit(
+        self, action: str, target: str, evidence: dict[str, Any] | None, options: dict[str, Any], request_id: str
+    ) -> str:
+        """Get a proposal committed, and return its ID."""
+        request = {"request_id": request_id, "action": action, "target": target}
         while True:
-            call = self.client.propose(action, target, evidence, request_id=request["request_id"], **options)
+            call = self.client.propose(action, target, evidence, request_id=request_id, **options)
             operation = await self._workload.record("operator", "submit", "", request, call)
             if operation.is_ok:
                 return str(operation.response["proposal_id"])
@@ -132,7 +132,7 @@ class Operators:
     async def _vote(self, voter: str, proposal_id: str, value: VoteValue) -> Decision:
         request = {"proposal_id": proposal_id, "value": value.value}
         while True:
-            with suppress(*_FAILURES):
+            with suppress(*FAILURES):
                 proposal = await self.client.get_proposal(proposal_id, node=voter, timeout_seconds=READ_SECONDS)
                 if proposal.decided:
                     return proposal.decision

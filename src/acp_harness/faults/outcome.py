@@ -16,6 +16,7 @@ import msgspec
 from msgspec import Struct
 
 from acp_harness.faults.scenario import FaultLog, FaultScenario
+from replication._util import files
 from replication.errors import OperatorError
 
 T = TypeVar("T", bound=Struct)
@@ -50,20 +51,48 @@ class CheckResult(Struct, frozen=True):
     detail: str
     """The amount of data that the check examined, such as "4 exports"."""
     violations: tuple[str, ...] = ()
+    reason: str = ""
+    """Why the check is NOT RUN, unless it merely had no data."""
 
 
-class RunPlan(Struct, frozen=True):
-    """A scenario with its seed and fault schedule, which is everything that `acp-harness replay` needs."""
+def check_result(name: str, description: str, detail: str, violations: Sequence[str]) -> CheckResult:
+    """Return the result of a check that had data, with at most `MAX_VIOLATIONS_SHOWN` violations in full."""
+    shown = list(violations[:MAX_VIOLATIONS_SHOWN])
+    if len(violations) > len(shown):
+        shown.append(f"and {len(violations) - len(shown)} more")
+    return CheckResult(name, description, Status.FAILED if shown else Status.PASSED, detail, tuple(shown))
+
+
+def not_run(name: str, description: str, reason: str) -> CheckResult:
+    """Return the result of a check that the run could not make."""
+    return CheckResult(name, description, Status.NOT_RUN, reason, reason=reason)
+
+
+class Supplied(Struct, frozen=True, kw_only=True):
+    """The copies of the user's files, by their paths relative to the run directory."""
+
+    policy: str = ""
+    """The policy of the nodes that have none of their own, `manual`, or an empty string."""
+    node_policies: dict[str, str] = {}
+    """The policies of single nodes. Without any supplied policy, the nodes have the built-in one."""
+    rules: str = ""
+    """The file with the voting rules, if any."""
+    proposals: tuple[str, ...] = ()
+    """The files and directories with the expected decisions."""
+    calls: tuple[str, ...] = ()
+    """The supplied traces. Without any, the agents make the built-in calls."""
+    files: dict[str, str] = {}
+    """The SHA-256 digest of each copied file."""
+
+
+class RunPlan(Supplied, frozen=True):
+    """A scenario with its seed, fault schedule and inputs, which is everything that `acp-harness replay` needs."""
 
     scenario: FaultScenario
     seed: int
     schedule: tuple[FaultLog, ...]
     bug: str | None = None
     """The name of the seeded bug to inject into every node, or None."""
-    policy: str = ""
-    """The supplied policy as a value of `--policy`, or an empty string for the built-in policy."""
-    calls: tuple[str, ...] = ()
-    """The absolute paths of the supplied traces. Without any, the agents make the built-in calls."""
 
 
 class RunResult(Struct, frozen=True, kw_only=True):
@@ -105,20 +134,31 @@ def summary_row(result: RunResult) -> tuple[object, ...]:
 def evaluate_run(checks: Sequence[CheckResult], faults: Sequence[FaultLog]) -> tuple[Status, list[str]]:
     """Return the status of a run, and the reasons for any status other than PASSED.
 
-    Any violation makes the run FAILED. Otherwise, a fault without an effect or a check without data makes it NOT RUN. A
-    random fault may target a node that is already down, so one effective fault of each random kind is enough.
+    Any violation makes the run FAILED. Otherwise, a fault without an effect or a check without data makes it NOT RUN.
     """
     failed = [check for check in checks if check.status is Status.FAILED]
     if failed:
         return Status.FAILED, [f"{check.name}: {check.violations[0]}" for check in failed]
+    reasons = ineffective_faults(faults) + [
+        f"check {check.name}: {check.reason}" if check.reason else f"check {check.name} had no data to examine"
+        for check in checks
+        if check.status is Status.NOT_RUN
+    ]
+    return (Status.NOT_RUN if reasons else Status.PASSED), reasons
+
+
+def ineffective_faults(faults: Sequence[FaultLog]) -> list[str]:
+    """Describe each fault that had no effect.
+
+    A random fault may target a node that is already down, so one effective fault of each random kind is enough.
+    """
     effective_kinds = {log.fault.kind for log in faults if log.took_effect}
     reasons = []
     for log in faults:
         if not log.took_effect and not (log.is_random and log.fault.kind in effective_kinds):
             explanation = f": {log.problem}" if log.problem else " had no observable effect"
             reasons.append(f"fault {log.number} ({log.fault.kind}){explanation}")
-    reasons += [f"check {check.name} had no data to examine" for check in checks if check.status is Status.NOT_RUN]
-    return (Status.NOT_RUN if reasons else Status.PASSED), reasons
+    return reasons
 
 
 def overall_status(results: Sequence[RunResult]) -> Status:
@@ -128,8 +168,8 @@ def overall_status(results: Sequence[RunResult]) -> Status:
 
 
 def write_file(path: Path, value: Struct) -> None:
-    """Write a struct to a file as indented JSON."""
-    path.write_bytes(msgspec.json.format(msgspec.json.encode(value)) + b"\n")
+    """Write a struct to a file as indented JSON. An interruption leaves no partial file for `--resume` to find."""
+    files.write_file(path, msgspec.json.format(msgspec.json.encode(value)) + b"\n")
 
 
 def read_file(path: Path, kind: type[T], description: str) -> T:

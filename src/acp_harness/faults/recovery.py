@@ -34,8 +34,12 @@ from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import CommandError
 from acp_harness.faults.workload import SAMPLE_PREFIX
 from agent_consensus.calls import ToolCall
+from agent_consensus.formats.names import EVERY_TARGET, is_agent
 from agent_consensus.results import AgentStatus
+from replication.admin.enrollment.provision import configure
 from replication.enforcer.permits.store import STORE_FILE
+from replication.node.setup.directory import NodeDirectory
+from replication.policy.source_files import SourceFiles, write_copy
 
 LATE_AGENT: Final = "quarantined-after-the-backups"
 
@@ -81,11 +85,13 @@ async def _statuses(run: ClusterRun) -> dict[str, AgentStatus]:
     requests = (operation.request for operation in run.workload.operations)
     targets = dict.fromkeys(request["target"] for request in requests if "target" in request)
     # A slow voter function can approve a hold on a sample's target at any moment.
-    planned = (target for target in targets if not target.startswith(SAMPLE_PREFIX))
+    planned = (
+        target for target in targets if is_agent(target) and not target.startswith((SAMPLE_PREFIX, EVERY_TARGET))
+    )
     return {target: (await run.agents.permits.acheck(target)).status for target in planned}
 
 
-async def replace_cluster(run: ClusterRun, log: FaultLog, inputs: CallInputs) -> bool:
+async def replace_cluster(run: ClusterRun, log: FaultLog) -> bool:
     """Destroy all nodes, and create the files of a successor. If a command fails, add a violation and return False."""
     nodes = run.cluster.nodes.values()
     await asyncio.gather(*(node.keep_down(log.fault.kind) for node in nodes))
@@ -94,7 +100,7 @@ async def replace_cluster(run: ClusterRun, log: FaultLog, inputs: CallInputs) ->
     record_effect(run, log, "killed all nodes and deleted their data")
     await run.cluster.sidecar.keep_down(log.fault.kind)
     try:
-        await _found(run, log, inputs, run.cluster.directory.with_name(SUCCESSOR_DIR))
+        await _found(run, log, run.cluster.directory.with_name(SUCCESSOR_DIR))
     except CommandError as error:
         log.node_violations.append(str(error))
         return False
@@ -106,7 +112,7 @@ async def run_successor(
 ) -> RunData:
     """Start and test the successor, and return the data for its checks."""
     directory = old.cluster.directory.with_name(SUCCESSOR_DIR)
-    async with cluster_run(without_faults(old.plan), inputs, directory, progress, old.cluster.began) as run:
+    async with cluster_run(without_faults(old.plan), inputs, directory, progress, old) as run:
         run.agents.first_id = len(old.agents.records) + 1
         try:
             async with asyncio.timeout(run.expect.recovery_seconds):
@@ -124,7 +130,7 @@ def without_faults(plan: RunPlan) -> RunPlan:
     return structs.replace(plan, scenario=structs.replace(plan.scenario, expect=expect), schedule=())
 
 
-async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: Path) -> None:
+async def _found(old: ClusterRun, log: FaultLog, directory: Path) -> None:
     """Found the successor in `directory`, from the backups and the status list that the sidecar has stored."""
     cluster = old.cluster
     genesis = cluster.directory / "genesis.json"
@@ -134,9 +140,13 @@ async def _found(old: ClusterRun, log: FaultLog, inputs: CallInputs, directory: 
     await cluster.acp("verify", output / "old-audit-log.jsonl", "--genesis", genesis)
     carried = recovery["predecessor"]
     record_effect(old, log, f"acp admin recover took {len(carried['holds'])} holds from block {carried['list_height']}")
-    policy = inputs.policy.file or inputs.policy.kind
-    options = ("--nodes", str(len(cluster.voters)), "--policy", policy, "--recovery", recovery["file"])
+    options = ("--nodes", str(len(cluster.voters)), "--policy", "manual", "--recovery", recovery["file"])
     await cluster.acp("init", directory / "cluster", *options)
+    for voter in cluster.voters:
+        if file := (policy := cluster.policy_of(voter)).file:
+            node_dir = NodeDirectory(directory / "cluster" / voter)
+            write_copy(node_dir.policy, SourceFiles.read(Path(file)).copy)
+            configure(node_dir.path, policy=replace(policy, file=node_dir.policy.name))
     # A careless operator keeps the old sidecar's pending calls, which must not become usable.
     copyfile(cluster.directory / STORE_FILE, directory / "cluster" / STORE_FILE)
 

@@ -59,7 +59,7 @@ async def run_restored(old: ClusterRun, last: LastState, log: FaultLog, inputs: 
     """
     directory = old.directory / RESTORED_DIR
     directory.mkdir()
-    run = ClusterRun(without_faults(old.plan), inputs, old.cluster, old.operators.client, directory)
+    run = ClusterRun(without_faults(old.plan), inputs, old.cluster, old.operators.client, directory, old.decisions)
     run.agents.first_id = len(old.agents.records) + 1
     try:
         lost_statements = await _Restore(old, run, last, log).perform()

@@ -3,12 +3,14 @@
 Each run writes a run directory:
 
     run.json       The scenario, seed and schedule, for `acp-harness replay`.
+    inputs/        The copies of the supplied policies, voting rules, proposals and calls.
     history.jsonl  Every client operation.
     calls.jsonl    Every tool call, with its events.
+    decisions.jsonl  With `--proposals`, each proposal of a test, with its outcome and votes.
     actions.jsonl  With executors, every decision that was made for them, with the runs of their command.
     samples.jsonl  Each node's view, height and memory, several times per second.
     exports/       Each node's exported audit log.
-    control/       Each node's armed faults, their effects, and the statements that the node sent.
+    control/       Each node's armed faults, their effects, the statements that it sent, and its policy's answers.
     logs/          The log of each node, of the sidecar and of each executor.
     result.json    The result. `report.html` presents it with a timeline.
     cluster/       The node directories, including keys. Kept only with `--keep-cluster`.
@@ -28,6 +30,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,9 +41,9 @@ from msgspec import structs
 from acp_harness.bench import percentile
 from acp_harness.faults import recovery, restore
 from acp_harness.faults.answers import check_answers
-from acp_harness.faults.call_inputs import CallInputs, absolute_policy, load_inputs
+from acp_harness.faults.call_inputs import CallInputs, load_inputs
 from acp_harness.faults.checks import RunData, run_checks
-from acp_harness.faults.cluster_run import ProgressCallback, cluster_run
+from acp_harness.faults.cluster_run import ClusterRun, ProgressCallback, cluster_run
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.kinds.cluster_faults import LoseCluster, RestoreVoter
 from acp_harness.faults.kinds.fault import Requirement
@@ -51,11 +54,16 @@ from acp_harness.faults.outcome import (
     RunPlan,
     RunResult,
     Status,
+    Supplied,
     evaluate_run,
     read_file,
     read_result,
     write_file,
 )
+from acp_harness.faults.rehearsal.decisions import faults_with_proposals
+from acp_harness.faults.rehearsal.findings import check_decisions, check_voters, lacks_network
+from acp_harness.faults.rehearsal.node_side import AnswerLog
+from acp_harness.faults.rehearsal.supplied import copy_inputs
 from acp_harness.faults.scenario import FaultScenario, make_schedule
 from acp_harness.faults.testbed.cluster import ClusterUnderTest, Sample, provision
 from acp_harness.faults.testbed.namespaces import namespaces_unavailable_reason, unshare_command
@@ -70,23 +78,18 @@ IN_NAMESPACE_VARIABLE: Final = "ACP_HARNESS_IN_NAMESPACE"
 
 
 def plan_run(
-    scenario: FaultScenario,
-    seed: int | None = None,
-    bug: str | None = None,
-    policy: str = "",
-    calls: Sequence[Path] = (),
+    scenario: FaultScenario, seed: int | None = None, bug: str | None = None, supplied: Supplied | None = None
 ) -> RunPlan:
     """Return the plan for a run of a scenario. The seed defaults to the scenario's seed."""
     chosen = scenario.seed if seed is None else seed
-    paths = tuple(str(path.absolute()) for path in calls)
-    policy = policy and absolute_policy(policy)
-    return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug, policy, paths)
+    return RunPlan(scenario, chosen, make_schedule(scenario, chosen), bug, **structs.asdict(supplied or Supplied()))
 
 
-def write_plan(plan: RunPlan, directory: Path) -> None:
-    """Create the run directory and write the plan into it."""
+def write_plan(plan: RunPlan, directory: Path, source: Path = Path()) -> None:
+    """Create the run directory, and write the plan and its files from the directory `source` into it."""
     directory.mkdir(parents=True, exist_ok=True)
     write_file(directory / RUN_FILE, plan)
+    copy_inputs(plan, source, directory)
 
 
 def read_plan(directory: Path) -> RunPlan:
@@ -111,19 +114,22 @@ def required_namespaces(scenario: FaultScenario) -> dict[str, Callable[[], str |
     return required
 
 
-async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = False) -> RunResult:
+async def execute_in_namespace(
+    plan: RunPlan, directory: Path, *, source: Path = Path(), keep: bool = False
+) -> RunResult:
     """Execute a plan in a child process that has its own namespaces and prints its own progress.
 
     The result is NOT RUN if this machine cannot create the namespaces.
     """
-    await load_inputs(plan, directory / "policy")  # Reports bad input with its own error code.
+    with suppress(InjectionError):  # The child reports that as NOT RUN.
+        await load_inputs(plan, source, directory / "policy")  # Reports bad input with its own error code.
     required = required_namespaces(plan.scenario)
     for unavailable_reason in required.values():
         if reason := await asyncio.to_thread(unavailable_reason):
-            write_plan(plan, directory)
+            write_plan(plan, directory, source)
             return save_result(plan, directory, Status.NOT_RUN, [reason])
     with TemporaryDirectory(prefix="acp-plan-") as plan_dir:
-        write_plan(plan, Path(plan_dir))
+        write_plan(plan, Path(plan_dir), source)
         command = [*unshare_command(*required), sys.executable, "-P", "-m", "acp_harness", "replay", plan_dir]
         command += ["--output-dir", str(directory), *(["--keep-cluster"] if keep else [])]
         child = await asyncio.create_subprocess_exec(
@@ -145,21 +151,31 @@ async def execute_in_namespace(plan: RunPlan, directory: Path, *, keep: bool = F
     return read_result(directory)
 
 
-async def execute_plan(plan: RunPlan, directory: Path, progress: ProgressCallback, *, keep: bool = False) -> RunResult:
+async def execute_plan(
+    plan: RunPlan, directory: Path, progress: ProgressCallback, *, source: Path = Path(), keep: bool = False
+) -> RunResult:
     """Execute a plan and return its result.
 
     Args:
         plan: The scenario, seed and schedule.
         directory: The run directory, which must be empty or not exist yet.
         progress: The receiver of progress messages.
+        source: The directory that has the plan's files.
         keep: Whether to keep the node directories after the run.
 
     Raises:
-        OperatorError: The supplied policy or calls are invalid, or the cluster could not be started.
+        OperatorError: A supplied file is invalid, or the cluster could not be started.
     """
     began = time.monotonic()
-    inputs = await load_inputs(plan, directory / "policy")
-    write_plan(plan, directory)
+    try:
+        inputs = await load_inputs(plan, source, directory / "policy")
+    except InjectionError as error:
+        write_plan(plan, directory, source)
+        return save_result(plan, directory, Status.NOT_RUN, [str(error)])
+    write_plan(plan, directory, source)
+    known = tuple(inputs.rehearsal.checks)
+    if any(check.status is Status.FAILED for check in known):  # A cluster would only repeat these failures.
+        return save_result(plan, directory, *evaluate_run(known, ()), checks=known)
     fields: dict[str, Any] = {}
     try:
         fields["checks"], fields["metrics"] = await _run_and_check(plan, inputs, directory, progress)
@@ -176,8 +192,12 @@ async def _run_and_check(
     plan: RunPlan, inputs: CallInputs, directory: Path, progress: ProgressCallback
 ) -> tuple[tuple[CheckResult, ...], dict[str, Any]]:
     """Create the cluster, run the workload and the faults, and return the results of the checks and the metrics."""
-    inputs.write_policy()
-    await asyncio.to_thread(provision, plan.scenario.cluster, directory / "cluster", inputs.policy)
+    for key, value in plan.scenario.cluster.rules.items() if plan.rules else ():
+        progress(f"  the scenario sets the voting rule {key} = {value}, whatever --rules says")
+    inputs.write_policies()
+    await asyncio.to_thread(
+        provision, plan.scenario.cluster, directory / "cluster", inputs.policies, inputs.rehearsal.rules
+    )
     successor = restored = None
     async with cluster_run(plan, inputs, directory, progress) as run:
         await run.inject_and_recover()
@@ -191,25 +211,44 @@ async def _run_and_check(
         if loss and last_state and isinstance(loss.fault, RestoreVoter):
             restored = await restore.run_restored(run, last_state, loss, inputs)
         elif loss and last_state:
-            is_replaced = await recovery.replace_cluster(run, loss, inputs)
+            is_replaced = await recovery.replace_cluster(run, loss)
     if loss and last_state and is_replaced:
         successor = await recovery.run_successor(run, last_state, loss, inputs, progress)
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} distinct calls")
-    if inputs.has_function:
-        votes = run_data.longest.votes_on_samples
-        detail = f"{len(votes)} votes, {sum(vote.late for vote in votes)} of them late"
-        progress(f"  the voter function cast {detail}")
-        status = Status.PASSED if votes else Status.NOT_RUN
-        checks.append(CheckResult("voter-function", "The audit log has votes of the voter function.", status, detail))
+    checks += _check_rehearsal(run, run_data, inputs)
     progress("running checks", transient=True)
-    # The only voter has no peer to agree with.
-    omitted = "agreement" if any(isinstance(fault, RestoreVoter) for fault in plan.scenario.faults) else ""
     for prefix, part in (("", run_data), ("successor ", successor), ("restored ", restored)):
         results = await asyncio.to_thread(run_checks, part) if part else []
-        checks += [structs.replace(check, name=prefix + check.name) for check in results if check.name != omitted]
+        checks += [structs.replace(check, name=prefix + check.name) for check in results]
     return tuple(checks), _compute_metrics(run_data, run.samples, run.cluster)
+
+
+def _check_rehearsal(run: ClusterRun, run_data: RunData, inputs: CallInputs) -> list[CheckResult]:
+    """Return the checks of the user's own files, once all processes have stopped.
+
+    Raises:
+        InjectionError: A policy needs a service that the scenario's nodes cannot reach.
+    """
+    cluster, rehearsal = run.cluster, inputs.rehearsal
+    parts = (run.directory, run.directory / SUCCESSOR_DIR)
+    answers = {
+        node: [answer for part in parts for answer in AnswerLog(part / "control" / node).refresh().answers]
+        for node in cluster.nodes
+    }
+    if run.plan.scenario.cluster.namespaces and lacks_network(answers):
+        raise InjectionError("a policy asks a service, which nodes in their own network namespaces cannot reach")
+    checks = [*rehearsal.checks]
+    if rehearsal.deciding or rehearsal.has_code:
+        deciding = [
+            [node for node in cluster.nodes if cluster.policy_of(node) == policy] for policy in rehearsal.deciding
+        ]
+        periods = (*run_data.fault_periods, *run_data.host_pauses)
+        disturbances = [(cluster.began + begin / 1000, cluster.began + end / 1000) for begin, end in periods]
+        checks.append(check_voters(answers, deciding, disturbances, has_tests=bool(rehearsal.tests)))
+    has_faults = bool(faults_with_proposals(run.plan.schedule))
+    return [*checks, *check_decisions(rehearsal.tests, run.decisions, has_faults=has_faults)]
 
 
 def _clean_up(directory: Path, keep: bool) -> None:

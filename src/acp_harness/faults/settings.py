@@ -50,18 +50,23 @@ class ClusterSettings(ScenarioTable, frozen=True):
     """How voters vote: `approve` approves every proposal, and `manual` has a client cast each node's votes.
 
     Unless `--policy` supplies a policy, `approve` judges a tool call by its tool, and `manual` sends it to review.
-    The plans and checks for limits and grants run only with `approve` and without `--policy`.
+    A supplied policy votes only on the proposals that are made for it. The plans and checks for limits and
+    grants run only with `approve` and without `--policy`.
     """
     timing: dict[str, int] = {}
     """Overrides for the `[timing]` table of every node's configuration, such as `{ idle_timeout_ms = 400 }`."""
     rules: dict[str, int] = {}
-    """Overrides for the voting rules that are whole numbers, such as `{ max_status_list_age_ms = 30000 }`."""
+    """Overrides for the voting rules that are whole numbers, such as `{ max_status_list_age_ms = 30000 }`.
+
+    They also override the same keys of `--rules`, and the run says so.
+    """
     namespaces: bool = False
     """Whether each node runs in its own Linux network namespace, with real interfaces instead of TCP proxies."""
     record_signatures: bool = True
     """Whether to log the statements that each node signs and sends, for the `no-equivocation` check.
 
-    If this is false and no fault requires instrumentation, the nodes run the unmodified `acp node run`.
+    If this is false, and neither a fault nor `--policy` requires instrumentation, the nodes run the unmodified
+    `acp node run`.
     """
     executors: Annotated[int, Meta(ge=0, le=8)] = 0
     """The number of executors, which are named `executor-1`, `executor-2` and so on.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from enum import StrEnum
 from typing import Any, Final
@@ -45,8 +45,11 @@ RETRY_FRACTION: Final = 0.1
 EXECUTE_FRACTION: Final = 0.1
 """The fraction of approved proposals for which the proposer records an execution receipt."""
 
+FOR_VOTERS_PREFIX: Final = "for-voters-"
+"""The start of the request ID of each proposal on which a supplied policy votes."""
+
 SAMPLE_PREFIX: Final = "sample-agent-"
-"""The start of the target of each proposal that is made for a supplied voter function."""
+"""The start of the target of each proposal that the harness makes up for a supplied policy."""
 SAMPLE_PAUSE_SECONDS: Final = 0.5
 SAMPLE_EXPIRY_MS: Final = 60_000
 """The lifetime of such a proposal, which keeps undecided ones from using up the quota of open proposals."""
@@ -113,9 +116,9 @@ class Workload:
 
     `load_config` loads a client's configuration from the client's own directory, given the client's name.
 
-    With `has_function`, one more client makes *samples*: proposals that are left to the supplied voter function, and
-    whose decision the run does not await. The function may block or crash the policy's process, so the other
-    proposals also get approvals from clients.
+    With `has_samples`, one more client makes *samples*: proposals that are left to the supplied policies, and whose
+    decision the run does not await. With `is_manual`, clients cast random votes on the proposers' `actions`. With only
+    `has_manual_voter`, they approve, as the other voters do by themselves.
     """
 
     def __init__(
@@ -126,7 +129,9 @@ class Workload:
         now_ms: Callable[[], float],
         *,
         is_manual: bool,
-        has_function: bool = False,
+        has_manual_voter: bool = False,
+        has_samples: bool = False,
+        actions: Sequence[str] = ACTIONS,
     ) -> None:
         self.operations: list[Operation] = []
         self.timeout_seconds = settings.timeout_seconds
@@ -136,7 +141,9 @@ class Workload:
         self._load_config = load_config
         self._voters: list[str] = []
         self._is_manual = is_manual
-        self._has_function = has_function
+        self._has_manual_voter = has_manual_voter
+        self._has_samples = has_samples
+        self._actions = actions
         self._samplers: list[asyncio.Task[None]] = []
         self._known: list[str] = []
         self._proposers: list[asyncio.Task[None]] = []
@@ -153,13 +160,13 @@ class Workload:
         for number in range(self._settings.readers):
             name = f"reader-{number + 1}"
             self._readers.append(self._spawn(name, self._read_all, self._load_config(name)))
-        if self._has_function:
+        if self._has_samples:
             self._samplers.append(self._spawn("sampler", self._sample_all, self._load_config("sampler")))
 
     def set_voters(self, config: ClientConfig) -> None:
         """Give the readers the names of the voters in `config`, and vote at each voter if the policy may not."""
         self._voters = [endpoint.voter_id for endpoint in config.endpoints]
-        for voter in self._voters if self._is_manual or self._has_function else ():
+        for voter in self._voters if self._is_manual or self._has_manual_voter else ():
             if voter not in self._voting:
                 self._voting[voter] = self._spawn(f"voter-of-{voter}", self._vote_all, config.only(voter))
 
@@ -258,7 +265,7 @@ class Workload:
             self._proposal_counts[process] += 1
             request = {
                 "request_id": new_request_id(),
-                "action": rng.choice(ACTIONS),
+                "action": rng.choice(self._actions),
                 "target": f"{process}-agent-{self._proposal_counts[process]}",
                 "score": round(rng.random(), 3),
             }
@@ -283,7 +290,7 @@ class Workload:
         while True:
             self._proposal_counts[process] += 1
             action, target = rng.choice(ACTIONS), f"{SAMPLE_PREFIX}{self._proposal_counts[process]}"
-            request = {"request_id": new_request_id(), "action": action, "target": target}
+            request = {"request_id": FOR_VOTERS_PREFIX + new_request_id(), "action": action, "target": target}
             call = client.propose(
                 action,
                 target,

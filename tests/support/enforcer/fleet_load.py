@@ -122,7 +122,7 @@ class Host:
             JudgedCall(ToolCall(agent=f"tester-of-{name}", tool=tool, arguments=b'{"id":1}'), verdict)
             for tool, verdict in BUILT_IN_TOOLS.items()
         ]
-        inputs = CallInputs(PolicySettings(), calls, has_built_in_policy=True)
+        inputs = CallInputs({}, calls, has_built_in_policy=True)
         self.agents = Agents(PermitClient(self._address), operators, inputs, now_ms)
 
     def start(self) -> None:

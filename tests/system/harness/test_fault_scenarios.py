@@ -24,6 +24,7 @@ from acp_harness.bugs import SCENARIO_BUGS
 from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.checks import AuditLogExport
 from acp_harness.faults.report import load_run
+from acp_harness.faults.workload import SAMPLE_PREFIX
 from replication.cli.common.main import ExitCode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -206,13 +207,8 @@ def test_supplied_voter_that_is_slow_and_never_approves_votes_without_failing_th
     assert (code, run["status"], run["reasons"]) == (ExitCode.OK, "passed", [])
     assert next(check for check in run["checks"] if check["name"] == "service")["detail"].endswith("all work")
     export = AuditLogExport(tuple((tmp_path / "run/exports/node-1.jsonl").read_bytes().splitlines(keepends=True)))
-    assert {(vote.value, vote.reason) for vote in export.votes_on_samples} == {("reject", "never")}
-
-
-def test_supplied_voter_that_only_crashes_is_not_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "my_voter.py").write_text("def vote(proposal):\n    return proposal.evidence['missing']\n")
-    _, run = run_scenario(capsys, "coordinator-killed", "--policy", tmp_path / "my_voter.py")
-    assert (run["status"], run["reasons"]) == ("not run", ["check voter-function had no data to examine"])
+    votes = (vote for name, _, vote in export.recorded_votes if export.proposals[name].target.startswith(SAMPLE_PREFIX))
+    assert {(vote.value, vote.reason) for vote in votes} == {("reject", "never")}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,6 @@ import json
 import signal
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Annotated, Final, Literal
 
@@ -22,12 +21,12 @@ from acp_harness.faults.kinds.fault import Requirement
 from acp_harness.faults.kinds.hosts import add_host
 from acp_harness.faults.kinds.process_faults import ProcessFault
 from acp_harness.faults.settings import MAX_NODES
+from acp_harness.faults.testbed.cluster import OTHER_NODES
 from replication._util.codec import encode
 from replication._util.files import write_file
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.consensus.approval import GOVERNANCE
 from replication.errors import RemoteError, ResponseError
-from replication.node.setup.config import read_config
 from replication.protocol.crypto.roles import Role
 from replication.protocol.schema.epochs import Add, Replace, Voter
 from replication.protocol.verify.epochs import EpochChain
@@ -48,10 +47,12 @@ class MembershipFault(ProcessFault):
     requires = Requirement.NEW_NODES
     is_instantaneous = True
 
-    async def admit(self, make_change: Callable[[Voter], Add | Replace]) -> bool:
+    async def admit(self, make_change: Callable[[Voter], Add | Replace], replaced: str = OTHER_NODES) -> bool:
         """Start a new node, have the operators approve its change, and return whether the node began to sign."""
         cluster = self.cluster
         name = f"node-{len(cluster.nodes) + 1}"
+        if name not in cluster.policies:  # A replacement inherits the policy of its predecessor.
+            cluster.policies[name] = cluster.policy_of(replaced)
         seconds = CHANGE_SECONDS * cluster.slowdown
         try:
             async with asyncio.timeout(seconds):
@@ -72,14 +73,13 @@ class MembershipFault(ProcessFault):
         """Keep the new voters, and leave the replaced nodes down."""
 
     def _start_node(self, name: str, epochs: EpochChain) -> Voter:
-        """Enroll and start a node with a new name, key and address, and with the policy of the first node."""
+        """Enroll and start a node with a new name, key and address."""
         cluster = self.cluster
         node_dir = cluster.directory / name
         address = f"127.0.0.1:{pick_free_ports(1)[0]}"
-        first = cluster.nodes["node-1"].node_dir
-        policy = read_config(first.config).policy
-        policy = replace(policy, file=policy.file and str(first.policy))
-        request = add_host(cluster.directory, node_dir, Role.NODE, name, address=address, policy=policy)
+        request = add_host(
+            cluster.directory, node_dir, Role.NODE, name, address=address, policy=cluster.policy_of(name)
+        )
         write_file(node_dir / EPOCHS_FILE, epochs.text)  # As `acp join` does, because the first voters may be gone.
         node = cluster.prepare_node(name)
         node.slowdown = cluster.slowdown
@@ -116,12 +116,12 @@ class AddVoters(MembershipFault):
 class ReplaceVoters(MembershipFault):
     """Replaces the target voters through governance votes, one at a time, and stops each old node for good.
 
-    Each new voter has a new name, key and address.
+    Each new voter has a new name, key and address, and the policy of the voter that it replaces.
     """
 
     async def inject(self) -> None:
         for node in self.nodes:
-            if not await self.admit(partial(Replace, node.voter)):
+            if not await self.admit(partial(Replace, node.voter), node.voter):
                 return
             await self.take_down(node, signal.SIGTERM)
 

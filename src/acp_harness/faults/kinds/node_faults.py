@@ -350,7 +350,8 @@ class Twin(Fault):
         config = read_config(node_dir / "config.toml")
         (port,) = pick_free_ports(1)
         write_config(node_dir / "config.toml", replace(config, listen=f"{config.listen.rpartition(':')[0]}:{port}"))
-        self.children[node_dir] = spawn_node(node_dir)
+        command = self.cluster.command_of(f"twin-of-{node.voter}", "node", "run", "--node-dir", str(node_dir.resolve()))
+        self.children[node_dir] = spawn_node(node_dir, command, node.env)
 
     async def observe(self) -> None:
         for node_dir, child in self.children.items():

@@ -33,12 +33,13 @@ from acp_harness.faults.calls import CallPlan
 from acp_harness.faults.operators import Operators
 from acp_harness.faults.settings import ClusterSettings
 from acp_harness.faults.testbed import action_command
-from acp_harness.faults.testbed.control import ControlDirectory
+from acp_harness.faults.testbed.control import SCRIPT_FILE, ControlDirectory
 from acp_harness.faults.testbed.namespaces import PORT, Namespaces
 from acp_harness.faults.testbed.nodes import POLL_SECONDS, NodeUnderTest
 from acp_harness.faults.testbed.proxy import CLIENTS, Links
 from acp_harness.faults.testbed.volumes import volume
 from acp_harness.faults.workload import Workload
+from acp_harness.lifetime import attached
 from agent_consensus import Gate
 from agent_consensus.errors import did_you_mean
 from agent_consensus.results import AgentStatus
@@ -47,7 +48,7 @@ from replication.admin.enrollment.provision import provision_cluster
 from replication.admin.local.local_cluster import ACP, with_log
 from replication.api.client import AsyncClient, ClientConfig, Endpoint, merge, wait_until_ready
 from replication.api.messages.cluster import ClusterStatus
-from replication.consensus.approval import ActionRules, ApprovalRules
+from replication.consensus.approval import ActionRules
 from replication.errors import OperatorError, RemoteError, ResponseError
 from replication.node.setup.config import read_config, write_config
 from replication.node.storage.archives import DEFAULT_DIRECTORY, Archive, list_archives
@@ -79,6 +80,9 @@ COMMAND_SECONDS: Final = 60.0
 DOCTOR_FINDINGS_EXIT: Final = 4
 
 RULES: Final = ClusterRules(default_window_ms=0, max_active_proposals=1_000, protocol_version=PROTOCOL_VERSION)
+
+OTHER_NODES: Final = ""
+"""In a mapping of policies by node, the key of the policy for the nodes that have none of their own."""
 
 FILLER_TARGET: Final = "archive-filler"
 """The target of the proposals with which the fault `archive` fills the audit log."""
@@ -154,6 +158,10 @@ class ClusterUnderTest:
     """The epoch of the latest membership change, or else the first epoch."""
     prepare_node: Callable[[str], NodeUnderTest] = field(init=False)
     """The function that configures an enrolled node, and adds its process to `nodes` without starting it."""
+    command_of: Callable[..., list[str]] = field(init=False)
+    """The function that takes the name of a new process and the arguments of `acp`, and returns its command."""
+    policies: dict[str, PolicySettings] = field(default_factory=dict)
+    """The policy of each node, and under `OTHER_NODES` that of the remaining ones."""
     connections: AsyncExitStack = field(default_factory=AsyncExitStack)
     """The harness's own clients. A superseded client stays open, because calls may still be using it."""
     workload: Workload = field(init=False)
@@ -170,6 +178,10 @@ class ClusterUnderTest:
     @property
     def voters(self) -> tuple[str, ...]:
         return self.epoch.ids
+
+    def policy_of(self, voter: str) -> PolicySettings:
+        """Return the policy of a node, with the path of the files from which the node got its copy."""
+        return self.policies.get(voter) or self.policies[OTHER_NODES]
 
     def archives(self) -> list[Archive]:
         """Return the archives of all nodes, oldest first."""
@@ -291,7 +303,9 @@ async def sample(cluster: ClusterUnderTest, samples: list[Sample]) -> None:
         await asyncio.sleep(SAMPLE_SECONDS)
 
 
-def provision(settings: ClusterSettings, cluster_dir: Path, policy: PolicySettings) -> None:
+def provision(
+    settings: ClusterSettings, cluster_dir: Path, policies: Mapping[str, PolicySettings], rules: ClusterRules
+) -> None:
     """Create the files of a new cluster, raising OperatorError if that fails."""
     provision_cluster(
         cluster_dir,
@@ -299,21 +313,22 @@ def provision(settings: ClusterSettings, cluster_dir: Path, policy: PolicySettin
         name="harness",
         hosts=Namespaces.hosts(settings.nodes) if settings.namespaces else (),
         base_port=PORT if settings.namespaces else None,
-        policy=policy,
-        rules=voting_rules(settings),
+        policies={voter: policies.get(voter) or policies[OTHER_NODES] for voter in settings.voters},
+        rules=rules,
         executors=settings.executor_ids,
     )
 
 
-def voting_rules(settings: ClusterSettings) -> ClusterRules:
-    """Return the voting rules of a scenario's cluster, raising ValueError if an override is invalid."""
+def voting_rules(settings: ClusterSettings, base: ClusterRules = RULES) -> ClusterRules:
+    """Return `base` with the changes that a scenario needs, raising ValueError if an override is invalid."""
     known = [rule.name for rule in fields(RULES) if type(getattr(RULES, rule.name)) is int]
     for name in settings.rules:
         if name not in known:
             raise ValueError(f"unknown key {name!r:.60}; {did_you_mean(name, known)}")
     overrides: dict[str, Any] = settings.rules
     custom_actions = dict.fromkeys(CUSTOM_ACTIONS if settings.executors else (), ActionRules())
-    return replace(RULES, approval=ApprovalRules(actions=custom_actions), **overrides)
+    approval = replace(base.approval, actions={**custom_actions, **base.approval.actions})
+    return replace(base, approval=approval, **overrides)
 
 
 def _client_directory(cluster_dir: Path, name: str, role: str) -> Path:
@@ -342,6 +357,7 @@ async def running(
     instrumented: bool,
     volumes: bool,
     new_nodes: bool,
+    script: bytes = b"",
 ) -> AsyncIterator[ClusterUnderTest]:
     """Start the processes of the cluster in `directory`/cluster, and stop them when the context exits.
 
@@ -355,6 +371,7 @@ async def running(
         volumes: Whether each node's data gets a volume of its own.
         new_nodes: Whether the voters will change. The sidecar then gets a directory of its own. Otherwise it uses the
             cluster directory, where `acp doctor` and a recovery read its files.
+        script: What the nodes must know to run a supplied policy, if there is one.
 
     Raises:
         OperatorError: The cluster could not be started.
@@ -371,12 +388,20 @@ async def running(
         environment["XDG_STATE_HOME"] = str(cluster_dir.resolve() / "state")  # `acp init` records its cluster there.
         observer = await stack.enter_async_context(AsyncClient.from_directory(cluster_dir, "viewer"))
 
-        def process(name: str, *arguments: str, parent: Path = cluster_dir) -> NodeUnderTest:
+        def command_of(name: str, *arguments: str) -> list[str]:
             control_dir = ControlDirectory(directory / "control" / name)
-            has_hooks = instrumented or settings.record_signatures
-            command = control_dir.command(*arguments) if has_hooks else [*ACP, *arguments]
+            is_rehearsing = script and arguments[0] == "node"
+            if is_rehearsing:
+                (control_dir.path / SCRIPT_FILE).write_bytes(script)
+            has_hooks = instrumented or settings.record_signatures or is_rehearsing
+            return control_dir.command(*arguments) if has_hooks else attached([*ACP, *arguments])
+
+        def process(name: str, *arguments: str, parent: Path = cluster_dir) -> NodeUnderTest:
+            command = networks.command(name, command_of(name, *arguments))
             (parent / name).mkdir(exist_ok=True)
-            return NodeUnderTest(name, parent / name, networks.command(name, command), control_dir, environment)
+            return NodeUnderTest(
+                name, parent / name, command, ControlDirectory(directory / "control" / name), environment
+            )
 
         nodes: dict[str, NodeUnderTest] = {}
         mounts = stack.enter_context(ExitStack())  # The volume of a later node must also outlast its process.
@@ -395,7 +420,7 @@ async def running(
         sidecar_dir = _client_directory(cluster_dir, "sidecar", "enforcer") if new_nodes else cluster_dir
         sidecar = process("sidecar", "sidecar", "--dir", str(sidecar_dir.resolve()), "--listen", address, "--agent=*")
         cluster = ClusterUnderTest(cluster_dir, genesis, nodes, observer, links, networks, sidecar, address)
-        cluster.prepare_node = prepare_node
+        cluster.prepare_node, cluster.command_of = prepare_node, command_of
         for name in settings.executor_ids:
             cluster.actions_dir.mkdir(exist_ok=True)
             cluster.executors[name] = process(name, *_execute(cluster, name), parent=cluster_dir / "executors")

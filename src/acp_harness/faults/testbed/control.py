@@ -1,11 +1,13 @@
 """The file-based channel through which the harness arms faults inside a node process.
 
 Each node has a control directory outside its node directory. `ControlDirectory` is the harness's end of the channel,
-and `FaultControl` is the node's end. The directory contains three files:
+and `FaultControl` is the node's end. The directory contains these files:
 
     armed.json        The faults that are armed now. The harness replaces this file while the node runs.
     effects.jsonl     The effects of the armed faults. Each line is written first, because the effect may be a crash.
     statements.jsonl  Every binding statement that the voter has signed and sent, in canonical JSON.
+    rehearsal.json    With a supplied policy, what the node must know about the run (`rehearsal.node_side`).
+    answers.jsonl     The answers and the failures of a supplied policy.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ if TYPE_CHECKING:  # A node must import this module before the product, to patch
 ARMED_FILE: Final = "armed.json"
 EFFECTS_FILE: Final = "effects.jsonl"
 STATEMENTS_FILE: Final = "statements.jsonl"
+SCRIPT_FILE: Final = "rehearsal.json"
+ANSWERS_FILE: Final = "answers.jsonl"
 
 MAX_EFFECTS: Final = 100
 """The maximum number of distinct effects that a node logs for one armed fault."""
@@ -116,7 +120,7 @@ class FaultControl:
         self._monotonic = time.monotonic
         self._logs = {
             name: os.open(path / name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-            for name in (EFFECTS_FILE, STATEMENTS_FILE)
+            for name in (EFFECTS_FILE, STATEMENTS_FILE, ANSWERS_FILE)
         }
 
     @property
