@@ -248,8 +248,8 @@ class Poll:
     """The running vote count of one proposal, under all rules that apply to its action and target.
 
     A poll does not handle time, authentication or closing. It counts the votes that it is given, and reports the
-    current decision and whether outstanding votes could change it. Every operation is O(1), except `copy` and
-    `is_needed`, which are O(voters).
+    current decision and whether outstanding votes could change it. Every operation is O(1), except `copy`, which is
+    O(votes).
     """
 
     __slots__ = ("_abstaining", "_electorate", "_heads", "_weights", "approvers", "terms", "votes")
@@ -348,24 +348,6 @@ class Poll:
                 candidates += tuple(sorted(rule.approvers.difference(self.approvers, self._electorate.ids)))
                 unmet.append(Missing(f"group {rule.group}", lacking, candidates))
         return tuple(unmet)
-
-    def is_needed(self, voter_id: str) -> bool:
-        """Return whether the vote of an outstanding voter could change the decision.
-
-        It may do so alone, or after other outstanding voters have voted alike, as when the quorum lacks several votes.
-        """
-        others = [voter for voter in self._electorate.ids if voter not in self.votes and voter != voter_id]
-        for value in _APPROVE, _REJECT:
-            poll = self.copy()
-            for other in (voter_id, *others):  # The first round adds no other vote.
-                poll.cast(other, value)
-                decisions = set()
-                for own in VoteValue:
-                    poll.cast(voter_id, own)
-                    decisions.add(poll.decision())
-                if len(decisions) > 1:
-                    return True
-        return False
 
     def _approvals_to_come(self, outstanding: tuple[str, ...], votes: int) -> int:
         """Return the smallest number of additional approvals with which the proposal could pass.

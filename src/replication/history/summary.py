@@ -14,7 +14,7 @@ ended a proposal may be in a hole, so silence after a hole shows neither that it
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import ceil
@@ -28,6 +28,7 @@ from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.dissent import SharedDissent, find_shared_dissent
 from replication.consensus.holds import RELEASE
 from replication.consensus.model import Decision, VoteValue
+from replication.consensus.rules import Poll
 from replication.errors import ResponseError
 from replication.history.collector import CollectedEntries
 from replication.history.entries import read_change
@@ -517,8 +518,8 @@ class ReportData:
         for voter in self.epoch.ids:
             if voter in history.votes or voter in self._faulty:
                 poll.cast(voter, history.votes.get(voter, VoteValue.ABSTAIN))
-        absent = (voter for voter in self.epoch.ids if voter not in poll.votes)
-        history.absent_when_needed = tuple(filter(poll.is_needed, absent))
+        absent = [voter for voter in self.epoch.ids if voter not in poll.votes]
+        history.absent_when_needed = tuple(voter for voter in absent if _is_needed(poll, voter, absent))
 
     def _apply_approval(self, history: ProposalHistory, proposal: Proposal) -> None:
         # A change of the epoch is checked again at its approval, so only its own entry shows that it took effect.
@@ -575,6 +576,24 @@ class ReportData:
                 self._faulty.discard(voter)
                 for history in map(self._proposal, self._open):
                     history.cancel_vote(voter)
+
+
+def _is_needed(poll: Poll, voter: str, absent: Sequence[str]) -> bool:
+    """Return whether the vote of one of the `absent` voters could change the decision.
+
+    It may do so alone, or after other absent voters have voted alike, as when the quorum lacks several votes.
+    """
+    for value in VoteValue.APPROVE, VoteValue.REJECT:
+        trial = poll.copy()
+        for other in (voter, *absent):  # The first round adds no other vote.
+            trial.cast(other, value)
+            decisions = set()
+            for own in VoteValue:
+                trial.cast(voter, own)
+                decisions.add(trial.decision())
+            if len(decisions) > 1:
+                return True
+    return False
 
 
 def _parse_vote(entry: Entry, value: str) -> VoteValue:

@@ -14,8 +14,10 @@ from tests.unit.admin.test_health import VOTERS, statuses
 from replication.admin.doctor.checks import THIS_CLIENT, CertificateState, DoctorFinding, Severity, check_expiry
 from replication.admin.doctor.health import assess
 from replication.api.messages.voting import Agreement, AgreementRow
+from replication.errors import VerificationError
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
+from replication.ui.activity.dissent import recent_shared_dissent
 from replication.ui.console import checkup
 from replication.ui.console.pages.activity import call_row, parse_query
 from replication.ui.console.pages.cluster import proposal_matrix
@@ -65,6 +67,15 @@ def test_checkup_for_many_browsers_runs_once_and_reports_its_failure(monkeypatch
 def test_proposal_matrix_with_malformed_rates_omits_them() -> None:
     agreement = Agreement(VOTERS, (AgreementRow((1.0, 0.5, float("nan"), 7.0), (4, 4, 4, 4)), AgreementRow((), ())))
     assert proposal_matrix(agreement, VOTERS).pairs["node-1"] == {"node-2": (2, 4)}
+
+
+def test_shared_dissent_in_votes_that_too_few_voters_confirm_accuses_nobody() -> None:
+    async def pages(_request: object) -> Any:
+        yield SimpleNamespace(verified=False, items=())
+
+    client: Any = SimpleNamespace(audit_head=AsyncMock(return_value=SimpleNamespace(audit_size=9)), pages=pages)
+    with pytest.raises(VerificationError):
+        asyncio.run(recent_shared_dissent(client, (*VOTERS, "node-5")))
 
 
 def test_call_row_of_unconfirmed_call_shows_no_outcome() -> None:

@@ -173,6 +173,7 @@ class VoterReport:
             ("voter", ">right votes", ">wrong approvals", ">wrong rejections"),
             [(voter, *self._mistakes(voter).values()) for voter in self._data.voter_ids],
         )
+        yield ""
         yield pairs({"wrong decisions": f"{len(self._wrong_decisions):,} of {len(self._labeled):,}"})
         yield table(
             "Wrong decisions",
@@ -192,6 +193,7 @@ class VoterReport:
             finding = f"{groups}. These voters may collude, or share a model or a source of data."
         else:
             finding = f"none beyond chance in {dissent.proposals:,} proposals"
+        yield ""
         yield pairs({"shared dissent": finding})
         yield table(
             f"Votes against the majority by both voters, in {dissent.proposals:,} proposals",
