@@ -1,6 +1,7 @@
 """Tests of the test of shared dissent. `tests.benchmarks.bench_dissent` measures its rates with more trials."""
 
 from fractions import Fraction
+from itertools import combinations
 from math import comb
 
 import pytest
@@ -69,7 +70,14 @@ def test_voters_that_always_dissent_are_named(count):
 
 
 def test_voters_that_almost_always_dissent_are_named():
-    assert find_shared_dissent(history(RRAAAAA=940, RAAAAAA=30, ARAAAAA=30, AAAAAAA=1)).groups == PAIR
+    assert find_shared_dissent(history(RRAAAAA=4700, RAAAAAA=150, ARAAAAA=150, AAAAAAA=1)).groups == PAIR
+
+
+@pytest.mark.parametrize(("shared", "groups"), [(420, ()), (600, PAIR)])
+def test_slight_excess_in_a_long_history_is_not_named(shared, groups):
+    patterns = ("".join("R" if voter in pair else "A" for voter in VOTERS) for pair in combinations(VOTERS, 2))
+    counts = dict.fromkeys(patterns, 300) | {"RRAAAAA": shared, "AAAAAAA": 10_000}
+    assert find_shared_dissent(history(**counts)).groups == groups
 
 
 def test_weak_voters_among_perfect_ones_are_not_named():
