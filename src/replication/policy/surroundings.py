@@ -37,7 +37,7 @@ def _source_directory(directory: Path) -> str:
 
 
 def _is_installed(directory: str) -> bool:
-    """Return whether a directory is on the import path of every process, as after `pip install --editable`."""
+    """Return whether a directory is on the import path of every process, as that of an editable package is."""
     files = (
         file for place in (*site.getsitepackages(), site.getusersitepackages()) for file in Path(place).glob("*.pth")
     )
