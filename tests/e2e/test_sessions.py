@@ -13,7 +13,7 @@ from tests.support.real_cluster import Cluster, until
 from replication.api.client import ClusterSession, connect
 from replication.api.client.replies import NodeReply
 from replication.api.client.transport import Transport
-from replication.api.messages.voting import GetProposalRequest, ProposeRequest
+from replication.api.messages.voting import GetProposalRequest, ListProposalsRequest, ProposeRequest
 from replication.cli.common.connection import ConnectionOptions
 from replication.consensus import (
     AuditEntry,
@@ -27,6 +27,7 @@ from replication.consensus import (
 )
 from replication.errors import (
     AlreadyVotedError,
+    InvalidArgumentError,
     InvalidEvidenceError,
     PermissionDeniedError,
     ProposalExpiredError,
@@ -240,6 +241,14 @@ def test_cluster_session_and_local_session_report_same_statistics(make_cluster: 
 
 
 # --------------------------------------------------------------------------------------------- cluster-only behavior
+
+
+def test_decided_proposals_are_searched_by_agent_from_the_newest(manual_cluster, client):
+    ids = [manual_cluster.decide(target).id for target in ("crew/a", "crew-2", "crew")]
+    pages = client.pages(ListProposalsRequest(agent="crew", page_size=1))
+    assert [item.id for page in pages for item in page.items] == [ids[2], ids[0]]
+    with pytest.raises(InvalidArgumentError, match="only decided"):
+        client.call(ListProposalsRequest(ProposalStatus.OPEN, agent="crew"))
 
 
 def test_cluster_session_tally_of_undecided_proposal_is_pending(manual_cluster: Cluster) -> None:

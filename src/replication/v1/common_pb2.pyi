@@ -352,7 +352,7 @@ class EntryInfo(_message.Message):
     sequence: _builtins.int
     """The position of the entry in the audit log, starting at 0."""
     event_type: _builtins.str
-    """The type of the event, such as "propose", "vote" or "tally". records.md lists all types."""
+    """The type of the event, such as "propose" or "vote". A proposal ends with "tally" or "expired"."""
     proposal_id: _builtins.str
     """The ID of the proposal that the event belongs to, or empty."""
     actor_id: _builtins.str

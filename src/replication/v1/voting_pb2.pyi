@@ -381,7 +381,9 @@ class ProposalInfo(_message.Message):
     digest: _builtins.str
     """The digest that votes refer to: the proposal's hash as a Merkle leaf of the batch that the proposer signed."""
     request_id: _builtins.str
-    """The idempotency key of the request that created the proposal."""
+    """The idempotency key of the request that created the proposal. It starts with "console-stop-" for a human's stop,
+    and with "call-count-" for an automatic quarantine.
+    """
     created_ms: _builtins.int
     """The time at which the proposal was created."""
     closes_ms: _builtins.int
@@ -1278,7 +1280,9 @@ Global___GetProposalRequest: _TypeAlias = GetProposalRequest  # noqa: Y015
 
 @_typing.final
 class ListProposalsRequest(_message.Message):
-    """A request for one page of proposals. Proposals are listed oldest first, unless `before` is set."""
+    """A request for one page of proposals. Proposals are listed oldest first. With `before`, `agent`, `action` or
+    `decision`, the request is a search, which lists only decided proposals, newest first.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1305,16 +1309,15 @@ class ListProposalsRequest(_message.Message):
     a later decision about the same target.
     """
     before: _builtins.int
-    """If not 0, lists the decided proposals below this number, newest first, and ignores `status`, `after` and
-    `unconfirmed`. One call scans at most 20,000 proposals. To continue, pass the response's `next` as `before`, even
-    if the page is empty.
+    """If not 0, searches below this proposal number, and ignores `status`, `after` and `unconfirmed`. One call scans at
+    most 20,000 proposals. To continue a search, pass the response's `next` as `before`, even if the page is empty.
     """
     agent: _builtins.str
-    """With `before` only: the agent whose proposals to list, including those of its sub-agents. Empty for all targets."""
+    """The agent whose proposals to list, including those of its sub-agents. Empty for all targets."""
     action: _builtins.str
-    """With `before` only: the action to filter by, such as "quarantine". Empty for all actions."""
+    """The action to filter by, such as "quarantine". Empty for all actions."""
     decision: _common_pb2.Decision.ValueType
-    """With `before` only: the decision to filter by. Omit it for all decisions."""
+    """The decision to filter by. Omit it for all decisions."""
     def __init__(
         self,
         *,

@@ -94,14 +94,14 @@ class Compared:
 
 def _proposal_position(request: ListProposalsRequest, item: ProposalInfo) -> int:
     number = parse_proposal_id(item.id)
-    if request.before:
+    if request.is_search:
         return -number
     is_last = request.status is ProposalStatus.OPEN and not request.unconfirmed and item.kind is ProposalKind.CALL
     return FIRST_CALL_POSITION * is_last + number
 
 
 def _proposals_end(request: ListProposalsRequest, page: ProposalPage) -> int | None:
-    return (-page.next if request.before else page.next) or None
+    return (-page.next if request.is_search else page.next) or None
 
 
 def _with_sizes(agreed: EntryPage, pages: Sequence[EntryPage], max_faulty: int) -> EntryPage:

@@ -262,9 +262,9 @@ def _next_request(request: Any, page: Any) -> Any:
         cursor = "before" if request.before else "from_sequence"
         position = last if request.before else (last + 1) * bool(page.items and last + 1 < page.audit_size)
     else:
-        cursor = "before" if getattr(request, "before", 0) else "after"
+        cursor = "before" if getattr(request, "is_search", False) else "after"
         position = page.next
     current = getattr(request, cursor)
-    if position and (position >= current if cursor == "before" else position <= current):
+    if position and (0 < current <= position if cursor == "before" else position <= current):
         raise ResponseError(f"the node repeated the page at {current} instead of advancing to the next page")
     return replace(request, **{cursor: position}) if position else None

@@ -439,6 +439,11 @@ class ListProposalsRequest(Request[ProposalPage], frozen=True):
     action: Annotated[str, Meta(max_length=64)] = ""
     decision: Decision | None = None
 
+    @property
+    def is_search(self) -> bool:
+        """Whether the request is for decided proposals, newest first."""
+        return bool(self.before or self.agent or self.action or self.decision)
+
 
 class WatchRequest(Request[EntryInfo], frozen=True):
     """A request to stream audit entries as they are committed."""

@@ -378,18 +378,20 @@ class VoteService:
     async def list_proposals(self, request: ListProposalsRequest, _caller: Caller) -> ProposalPage:
         """Return a page of proposals, oldest first.
 
-        If the request sets `before`, return only finished proposals, newest first. A list of open proposals has the
+        A search returns only finished proposals, newest first. A list of open proposals has the
         pending tool calls last, so that a flood of them cannot push a proposed hold to a later page.
         """
-        if not request.before and (request.agent or request.action or request.decision):
-            raise field_error("before", "is required to filter by agent, action or decision")
-        before = request.before
-        if before:
-            before = min(before, await self._driver.read(lambda store: store.state.proposals) + 1)
+        before = 0
+        if request.is_search:
+            if not request.before and (request.status or request.after or request.unconfirmed):
+                problem = "and the other filters find only decided proposals. Omit status, after and unconfirmed."
+                raise field_error("agent", problem)
+            end = await self._driver.read(lambda store: store.state.proposals) + 1
+            before = min(request.before or end, end)
         lowest = max(0, before - SEARCH_SPAN)
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
-            if request.before:
+            if request.is_search:
                 filters = {"agent": request.agent, "action": request.action, "decision": request.decision or ""}
                 rows = store.proposals.search(range(lowest, after), count, **filters)
             elif request.status is ProposalStatus.OPEN and not request.unconfirmed:
