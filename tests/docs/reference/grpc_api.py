@@ -71,7 +71,8 @@ def render() -> Iterator[str]:
 
     yield "# gRPC API"
     yield (
-        f"The package is `{files[0].package}`, and its files are in `proto/replication/v1/`. "
+        f"The package is `{files[0].package}`, and `python -m replication.api.proto_path` prints the include directory "
+        "of its files. "
         "[The admin client guide](../cluster/admin-client.md) shows how to connect."
     )
     paths = {service.name: (name, FileDescriptorProto.SERVICE_FIELD_NUMBER, index) for name, index, service in services}
