@@ -21,8 +21,7 @@ class InProcessClient(PermitClient):
     """A `PermitClient` for unit tests, which enforces a policy file in this process.
 
     The client runs one voter and a sidecar in a thread, and starts without pending calls, grants or used limits. It
-    protects nothing, because the agent's process can approve its own calls. Custom checks run as on a node: in a child
-    process, on a copy that has only the imported modules and the declared files.
+    protects nothing, because the agent's process can approve its own calls.
 
     Example:
         ```python

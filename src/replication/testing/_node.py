@@ -38,13 +38,10 @@ from replication.node.tool_calls.permit_service import PermitService
 from replication.node.tool_calls.verdicts.verdict_keeper import VerdictKeeper
 from replication.policy.approvers import follow_approvers
 from replication.policy.engine import ProposalInput, WorkerInput, decoded
-from replication.policy.errors import PolicyError
 from replication.policy.file.loading import PolicySet, parse_policy
 from replication.policy.file.policy import FilePolicy
-from replication.policy.modules import with_original_paths
 from replication.policy.result import Evaluation
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.policy.source_files import SourceFiles, temporary_copy
 from replication.policy.worker import PolicyProcess
 from replication.policy.worker_pipe import Outcome
 from replication.protocol.crypto.roles import Identity, Role
@@ -75,16 +72,9 @@ class InProcessNode:
     """
 
     def __init__(self, policy_path: Path, cleanup: AsyncExitStack) -> None:
-        worker_type: type[PolicyProcess] = _InProcessWorker
-        source = SourceFiles.read(policy_path)
-        if _parse_once(tuple(source.texts.items())).has_custom_checks:
-            # In this process, a check would reach all of the user's files and modules, which no node has.
-            worker_type = _CopyWorker
-            policy_path = cleanup.enter_context(temporary_copy(source))
         settings = PolicySettings(PolicyKind.FILE, str(policy_path), group="test", min_approvals=1, min_rejections=1)
         config = NodeConfig(VOTER, ADDRESS, settings)
-        self._policy = ActivePolicy(config, NO_DIRECTORY, worker_type)
-        cleanup.push_async_callback(self._policy.end)
+        self._policy = ActivePolicy(config, NO_DIRECTORY, _InProcessWorker)
         groups = [] if self._policy.approvers is None else self._policy.approvers.groups
         founding = found_cluster(frozenset(item.group for item in groups), max(item.approve for item in groups))
         self.genesis = founding.genesis
@@ -200,21 +190,6 @@ class _InProcessWorker(PolicyProcess):
             first = replace(first, evidence=json.decode(json.encode(first.evidence)))
         outcome = self._policy.evaluate(decoded(first))
         return [outcome if isinstance(outcome, Evaluation) else asyncio.ensure_future(outcome)]
-
-
-class _CopyWorker(PolicyProcess):
-    """A node's real worker for a temporary copy, which protects the user's own policy files as a node does."""
-
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
-        self.name = with_original_paths(self.name)
-        self._source.protected_paths.extend(map(with_original_paths, self.texts))
-
-    async def start(self) -> None:
-        try:
-            await super().start()
-        except PolicyError as error:
-            raise PolicyError(with_original_paths(str(error))) from error
 
 
 @lru_cache

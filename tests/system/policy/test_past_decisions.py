@@ -76,6 +76,15 @@ def test_replay_of_the_same_voter_changes_nothing_and_omits_what_a_node_would(cl
     ]
 
 
+def test_replay_gives_each_voter_its_own_memory(replay, tmp_path):
+    policy = tmp_path / "once.py"
+    policy.write_text(
+        "seen = {}\ndef vote(p): return 'approve' if seen.setdefault(p.target, p.voter) == p.voter else 'reject'"
+    )
+    code, document = replay(policy, "--fail-on-change")
+    assert (code, changes(document), len(document["tests"])) == (ExitCode.OK, [], 12)
+
+
 def test_replay_as_one_voter_counts_late_votes_under_the_rules_of_the_time(
     cluster: Cluster, replay: Any, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from unittest.mock import MagicMock, Mock, create_autospec
 
 import pytest
 from tests.support.real_cluster import until
-from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, POLICY, Agent
+from tests.unit.testing.test_contract import ADDRESS, ALLOWED, DENIED, PENDING, POLICY, Agent
 
 from agent_consensus import Gate, PermitClient, protect
 from replication._util.times import clock_offset
@@ -109,6 +109,18 @@ def test_invalid_policy_names_its_line_and_leaves_no_thread(tmp_path: Path, line
     with pytest.raises(OperatorError, match=r"policy\.toml:2"):
         client_with(tmp_path, f"[tools.refund]\n{line}\n")
     assert set(threading.enumerate()) <= threads_before
+
+
+def test_check_beside_the_policy_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(tmp_path / "unused")  # Restores the path, to which the policy adds its directory.
+    (tmp_path / "in_process_check.py").write_text(
+        "from replication.policy import Finding\n"
+        "def odd(call): return Finding('odd', 'an odd number') if call.arguments['n'] % 2 else None\n"
+    )
+    policy = 'tools.add.reads = true\n[[check]]\nname = "odd"\nentry = "in_process_check:odd"\n'
+    with client_with(tmp_path, policy) as permits:
+        outcomes = [Agent(permits).outcome("add", arguments) for arguments in ({"n": 2}, {"n": 3}, {})]
+    assert outcomes == [ALLOWED, PENDING, "PERMIT_UNAVAILABLE"]
 
 
 def test_shadow_mode_allows_with_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

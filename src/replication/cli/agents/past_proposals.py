@@ -37,6 +37,9 @@ from replication.ui.text.holds import holds_ended_when_proposed
 
 CONCURRENT_READS: Final = 16
 
+_READS_VOTER: Final = re.compile(rb"""\.voter\b|["']voter["']|\b(asdict|astuple|to_builtins)\b""")
+"""Code that reads a proposal's `voter`, or passes on all of its fields."""
+
 _REASONS: Final = {
     "older": "older than the most recent ones. To include more, specify --since or --last",
     "archived": "archived, so that the nodes no longer know even the date",
@@ -187,7 +190,7 @@ def _may_read_voter(tested: EvaluatedVoter) -> bool:
     if file is None or file.content.voter is None:
         return file is not None and any("voter" in rule.when for rule in file.content.proposal)
     source = tested.source or SourceFiles.read(tested.node_dir / str(tested.settings.file))
-    return any(re.search(rb"""\.voter\b|["']voter["']""", code) for code in (source.modules | source.declared).values())
+    return any(map(_READS_VOTER.search, (source.modules | source.declared).values()))
 
 
 def _policy_input(proposal: ProposalInfo, voter: str, epoch: Epoch, on_target: Sequence[ProposalInfo]) -> ProposalInput:

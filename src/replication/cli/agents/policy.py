@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
 
 import typer
 
+from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication._util.times import host_time_ms, parse_time_range
 from replication.admin.doctor.policy_status import describe_new_limits
@@ -189,17 +190,19 @@ def _test_files(path: Path | None) -> list[LoadedFile]:
 
 
 def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]:
-    """Evaluate the cases in a worker process, as a node does. The failures come first, and then the differences."""
+    """Evaluate the cases in worker processes, as nodes do. The failures come first, and then the differences."""
     results = []
-    with (
-        voter.as_on_a_node() as settings,
-        policy_evaluator(settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as evaluate,
-    ):
-        for case in cases:
-            evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
-            results.append(
-                _TestResult(case, evaluation, case.fails_with(evaluation.answer), case.differs_from(evaluation.answer))
-            )
+    # A function can remember what it was asked, so the tests and each voter's past proposals get their own worker.
+    groups = group_by_key((case.decided and case.policy_input.voter, case) for case in cases)
+    for group in groups.values() or [[]]:
+        with (
+            voter.as_on_a_node() as settings,
+            policy_evaluator(settings, voter.node_dir, voter.timeout_seconds, read_without_pins) as evaluate,
+        ):
+            for case in group:
+                evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
+                answer = evaluation.answer
+                results.append(_TestResult(case, evaluation, case.fails_with(answer), case.differs_from(answer)))
     return sorted(results, key=lambda result: (not result.has_failed, not result.differs))
 
 

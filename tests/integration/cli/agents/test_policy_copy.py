@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 from tests.integration.cli.local.test_voter_files import NODE, PROPOSAL, started
 
-from agent_consensus.errors import PermitPendingError, PermitUnavailableError
 from replication._util.files import write_private
 from replication.admin.doctor.policy_status import policy_problems
 from replication.admin.local.node_policy import PolicyChange, apply_cluster_policy
@@ -23,7 +22,6 @@ from replication.cli.common.main import ExitCode, main
 from replication.policy.declared_files import MAX_DECLARED_BYTES
 from replication.policy.errors import DECLARE_FILES
 from replication.policy.result import Evaluation
-from replication.testing import InProcessClient
 
 PLUGINS = """\
 import importlib, pkgutil
@@ -122,7 +120,7 @@ def test_module_in_the_working_directory_is_out_of_reach_and_output_names_the_us
     assert f"'{tmp_path}/voters/mine.py.txt'" in result.stdout
 
 
-def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
+def test_custom_check_gets_only_declared_files_in_eval(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     Path("own.py").write_text(
@@ -132,8 +130,6 @@ def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
     )
     policy = 'tools.read.reads = true\n[[check]]\nname = "own"\nentry = "own:check"\n'
     Path("policy.toml").write_text(policy)
-    with InProcessClient("policy.toml") as permits, pytest.raises(PermitUnavailableError):
-        permits.permit("agent", "read", {})
     call = {"id": "1", "type": "function", "function": {"name": "read", "arguments": "{}"}}
     Path("runs.jsonl").write_text(json.dumps({"messages": [{"role": "assistant", "tool_calls": [call]}]}))
     command = ["eval", "runs.jsonl", "--policy", "policy.toml", "--voters", "1", "--max-failures", "0"]
@@ -141,10 +137,7 @@ def test_custom_check_gets_only_declared_files_in_eval_and_in_the_test_client(
     assert "FileNotFoundError" in "".join(capsys.readouterr())
 
     Path("policy.toml").write_text(f'{policy}files = ["blocked.txt"]')
-    with InProcessClient("policy.toml") as permits:
-        permits.permit("agent", "read", {})
-        with pytest.raises(PermitPendingError):
-            permits.permit("agent", "read", {"name": "billing"}, conversation="T-1", wait=False)
+    assert main(command) == ExitCode.OK
 
 
 def test_backup_restores_declared_files_of_the_largest_size() -> None:
