@@ -175,4 +175,4 @@ def render_policy_variables() -> Iterator[str]:
         yield table(("Variable", "Type", "Description"), rows)
     yield "## Functions and macros"
     yield f"Functions: {', '.join(f'`{name}`' for name in sorted(cel._FUNCTIONS))}."
-    yield f"Macros: {', '.join(f'`{name}`' for name in sorted(('has', *cel._MACROS)))}."
+    yield f"Macros: {', '.join(f'`{name}`' for name in sorted(('has', *cel.MACROS)))}."
