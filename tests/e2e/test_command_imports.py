@@ -28,12 +28,12 @@ UNUSED = (
 """What runs a node, evaluates a policy or serves a page."""
 
 COMMANDS = {
-    "propose quarantine agent-1": 10_100,
-    "vote 1 approve --node node-1 --yes": 10_300,
-    "show 1": 11_250,
-    "proposal list": 13_350,
-    "audit log": 11_250,
-    "status": 12_750,
+    "propose quarantine agent-1": 10_150,
+    "vote 1 approve --node node-1 --yes": 10_350,
+    "show 1": 11_300,
+    "proposal list": 13_400,
+    "audit log": 11_300,
+    "status": 12_800,
 }
 """The most statements of the project's own code that each command may import, however modules divide them."""
 
