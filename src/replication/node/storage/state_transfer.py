@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections import ChainMap
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -230,8 +229,8 @@ def adopt_fetched(path: Path, genesis: Genesis) -> None:
         signed = decode(old.hard_state.get("signed"), SafetyState)
         if signed.epoch < new.state.epoch.number:
             signed = SafetyState(new.state.epoch.number, signed.incarnation)
-        kept = (old.hard_state.with_prefix(prefix) for prefix in ("vote ", "body ", "failure "))
-        new.write(Write(hard_state={**ChainMap(*kept), "signed": encode(signed)}))
+        promises = old.hard_state.with_prefix("vote ") | old.hard_state.with_prefix("body ")
+        new.write(Write(hard_state={**promises, **old.hard_state.with_prefix("failure "), "signed": encode(signed)}))
         new.database.empty_write_ahead_log()
     if is_ahead:
         fetched.replace(path)
