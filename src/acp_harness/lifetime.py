@@ -33,7 +33,7 @@ def attached(command: Sequence[str | os.PathLike[str]]) -> list[str]:
 
     A `preexec_fn` could do the same, but is unsafe in a process that has gRPC's threads.
     """
-    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *map(os.fspath, command)]
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *map(str, command)]
 
 
 @contextlib.contextmanager

@@ -60,28 +60,28 @@ ATTACK_NAMES: tuple[str, ...] = get_args(node_faults.AttackName)
 KEY_COLUMNS = ("Key", "Type", "Default", "Description")
 
 OWN_CHECKS = {
-    "`voter-function`": "No voter function, `[[proposal]]` rule or custom check raises an exception, crashes or returns "
-    "an invalid result, and none times out, except during a fault.",
+    "`voter-function`": "No voter function, `[[proposal]]` rule or custom check raises an exception, crashes or "
+    "returns an invalid result, and none times out, except during a fault.",
     "`expected-decision FILE:LINE`": "Each proposal of this test in `--proposals` gets the expected decision.",
     "`policy-tests`": "Each policy gives the answers that the `[[test]]` tables in its own files expect. They run "
     "before the cluster starts, as in `acp policy test`.",
 }
 TEST_KEYS = {
-    '`expect = "approve"` or `"reject"`': "The cluster approves or rejects the proposal without a human. If every voter "
-    "has answered and the proposal is still open, the count at the end of its voting window is the decision.",
-    '`expect = "none"` or `"abstain"`': "The voters neither approve nor reject it, even at the end of its voting window.",
+    '`expect = "approve"` or `"reject"`': "The cluster approves or rejects the proposal without a human. If every "
+    "voter has answered and the proposal is still open, the count at the end of its voting window is the decision.",
+    '`expect = "none"` or `"abstain"`': "The voters neither approve nor reject it, even when its window ends.",
     "`released_holds`": "Operators first impose these holds. The voters receive them with the ages in the test.",
-    "`proposer`": "The node that proposes. The default is any node, or `node-1` if `approval.proposer_counts` is false.",
+    "`proposer`": "The node that proposes. By default any node, or `node-1` if `approval.proposer_counts` is false.",
 }
 NOT_COVERED = (
     "A policy file names `approvers`, or the voting rules need approvers for a hold, a release or a tool call.",
-    "A policy file has `[quarantine]`, and a call in `--calls` counts as an attack. With other calls, it stays in force.",
+    "A policy file has `[quarantine]`, and a call in `--calls` counts as an attack. Otherwise it stays in force.",
     "A policy votes on no sample, and there is no `--proposals`.",
     "A test in `--proposals` is a tool call outside the policy's own files, a grant or a governance change.",
     "The voters decide differently on a repeated test, even with a new target.",
     "The voters' limits differ on a call in `--calls`, or their verdicts do while the scenario changes the voters.",
     "A policy asks a service, and the scenario puts each node into a network namespace.",
-    "Among several scenarios, one lacks a node that `--policy` or the voting rules name, or replaces a voter of a group.",
+    "One of several scenarios lacks a node that `--policy` or `--rules` names, or a scenario replaces a group's voter.",
 )
 
 Row = tuple[str, str, str, str]
@@ -199,14 +199,16 @@ def _own_cluster() -> Iterator[str]:
     yield (
         "Each node runs the copy of your policy that `acp up` would give it. Your voter function or `[[proposal]]` "
         "rules vote on the tests of `--proposals`, or without that option on samples with evidence such as "
-        '`{"score": 0.42}`. The harness votes on the proposals that it needs for its other checks. These checks are added:'
+        '`{"score": 0.42}`. The harness votes on the proposals that it needs for its other checks. '
+        "These checks are added:"
     )
     yield _table(("Check", "Property"), OWN_CHECKS.items())
     yield "### Expected decisions"
     yield _table(("In a test", "Meaning"), TEST_KEYS.items())
     yield (
-        "Each test is proposed before the faults, when each fault begins, and after the faults. The tests of one target "
-        "keep their order, and operators release each hold that a test has caused. A fault may delay a decision until "
+        "Each test is proposed before the faults, when each fault begins, and after the faults. The tests of one "
+        "target keep their order, and operators release each hold that a test has caused. A fault may delay a "
+        "decision until "
         "its node is back, but every decision must be the expected one. `decisions.jsonl` in the output directory has "
         "each proposal with its votes."
     )

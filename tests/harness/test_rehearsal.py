@@ -124,7 +124,8 @@ def test_invalid_file_is_refused_under_its_own_name(
 
 def test_test_that_cannot_be_proposed_is_a_named_not_run(tmp_path: Path) -> None:
     (tmp_path / "tests.toml").write_text(
-        'test = [{ tool = "search", expect = "allow" }, { action = "escalate", proposer = "node-9", expect = "none" },\n'
+        'test = [{ tool = "search", expect = "allow" },\n'
+        '{ action = "escalate", proposer = "node-9", expect = "none" },\n'
         '{ action = "escalate", expect = "abstain" }]'
     )
     rehearsal = inputs_of(tmp_path, policy="manual", proposals=("tests.toml",)).rehearsal
@@ -165,6 +166,7 @@ def test_all_voters_has_the_nodes_that_a_scenario_adds_or_puts_in_place_of_other
     ]
 
 
+@pytest.mark.usefixtures("fast_signatures")
 def test_run_with_one_voter_needs_no_agreement() -> None:
     run_data = ScenarioRun().run_data()
     assert "agreement" in {check.name for check in run_checks(run_data)}

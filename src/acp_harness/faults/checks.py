@@ -331,7 +331,7 @@ _IMMUTABLE_FIELDS: Final = ("digest", "proposer", "action", "target", "request_i
 def check_durability(run_data: RunData) -> Findings:
     acknowledged = run_data.successful("propose", "submit", "vote", "execute")
     for node, export in sorted(run_data.exports.items()):
-        voted = {(name, voter) for name, voter, _ in export.recorded_votes}
+        voted = {(name, voter, vote.late) for name, voter, vote in export.recorded_votes}
         for operation in acknowledged:
             if missing := _missing_write(operation, export, voted):
                 yield (
@@ -341,12 +341,14 @@ def check_durability(run_data: RunData) -> Findings:
     return len(acknowledged) * len(run_data.exports), "lookups of acknowledged writes"
 
 
-def _missing_write(operation: Operation, export: AuditLogExport, voted: set[tuple[str, str]]) -> str | None:
+def _missing_write(operation: Operation, export: AuditLogExport, voted: set[tuple[str, str, bool]]) -> str | None:
     """Return a description of the acknowledged write if the export lacks it, or None if the export contains it."""
     name = operation.response["proposal_id"]
     decision = operation.response.get("decision")
     if operation.kind == "vote":
-        return None if (name, operation.node) in voted else f"the vote of {operation.node} on {name}"
+        # A node acknowledges a late vote with a decided proposal whose counted votes lack it.
+        is_late = operation.is_decided and operation.node not in operation.response["votes"]
+        return None if (name, operation.node, is_late) in voted else f"the vote of {operation.node} on {name}"
     if operation.kind == "execute":
         return None if name in export.receipts else f"the execution of {name}"
     digest = operation.response["digest"]

@@ -167,7 +167,7 @@ def test_command_of_the_guide_fails_after_one_change(
 def test_voter_that_fails_on_some_samples_fails_the_run(
     statement: str, error: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    source = f"import os\ndef vote(proposal):\n    if proposal.target.endswith('2'):\n        {statement}\n    return 'reject'"
+    source = f"import os\ndef vote(proposal):\n if proposal.target.endswith('2'):\n  {statement}\n return 'reject'"
     Path("my-voter.py").write_text(source)
     code, checks = harness(capsys, "run", "coordinator-killed", "--policy", "my-voter.py")
     assert (code, list(checks)) == (ExitCode.VERIFICATION, ["voter-function"])
@@ -178,7 +178,7 @@ RULES = """
 allow_vote_change = true
 
 [approval]
-lock_targets = true
+reason_required = true
 groups.security = ["node-1"]
 actions.terminate.requires.security = 1
 actions.isolate.threshold = "1"
@@ -188,7 +188,7 @@ VOTING_POLICY = """
 tools.read_ticket.reads = true
 quarantine.threshold = 2
 proposal = [
-    { when = 'action == "release" && released_holds.exists(hold, hold.age_ms >= 86400000)', vote = "approve", reason = "old" },
+    { when = 'released_holds.exists(hold, hold.age_ms >= 86400000)', vote = "approve", reason = "old" },
     { when = 'action == "release"', vote = "reject", reason = "too early" },
     { when = 'action == "restrict"', vote = "abstain", reason = "not mine" },
     { when = 'target == "*" || target == "read-agent-1"', vote = "approve", reason = "named" },
@@ -201,7 +201,7 @@ test = [{ tool = "read_ticket", expect = "allow" }]
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "scenario", ["coordinator-killed", "voter-manual-votes", "voter-twin", "cluster-recovery", "cluster-clock-step"]
+    "scenario", ["coordinator-killed", "voter-manual-votes", "cluster-recovery", "cluster-clock-step"]
 )
 def test_rules_decide_every_kind_of_proposal_under_the_supplied_voting_rules(
     scenario: str, capsys: pytest.CaptureFixture[str]

@@ -29,6 +29,7 @@ from acp_harness.faults.testbed.cluster import ClusterUnderTest
 from acp_harness.faults.workload import READ_SECONDS
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.grouping import group_by_key
+from replication._util.limits import parse_proposal_id
 from replication._util.tasks import cancel_all
 from replication.api.client import new_request_id
 from replication.api.messages.voting import ProposalInfo
@@ -49,7 +50,7 @@ TURN_SECONDS: Final = 0.3
 CONCURRENT_TESTS: Final = 16
 
 CLOCK_JUMP_MS: Final = 300_000
-"""The lead of block time over real time from which a proposal counts as ended by a step of the clocks."""
+"""The difference between block time and real time from which a step of the clocks, or its repair, ended a proposal."""
 
 _TARGETS_WITH_ONE_NAME: Final = ("", EVERY_TARGET)
 
@@ -185,13 +186,17 @@ class DecisionTester:
         """Propose the tests of one target, and return whether each got its expected decision."""
         name = f"{target}-{next(self._history.rounds)}" if target in self._history.renamed else target
         attempts = {test.number: Attempt(test.number, when, name) for test in self._by_target[target]}
-        tasks = []
+        tasks: list[asyncio.Task[None]] = []
+        holds: list[asyncio.Task[None]] = []
         try:
             for test in self._by_target[target]:
                 async with self._slots:
                     attempt = attempts[test.number]
                     self._history.attempts.append(attempt)
-                    tasks.append(asyncio.create_task(self._supervise(attempt, self._attempt(test, attempt))))
+                    work = self._attempt(test, attempt, tuple(holds))
+                    tasks.append(asyncio.create_task(self._supervise(attempt, work)))
+                    if test.proposal.action in HOLD_ACTIONS:
+                        holds.append(tasks[-1])
                     while not tasks[-1].done() and not (self._is_fault_phase and attempt.proposal_id):
                         await asyncio.wait(tasks[-1:], timeout=TURN_SECONDS)
             await asyncio.gather(*tasks)
@@ -215,9 +220,12 @@ class DecisionTester:
             if attempt.proposal_id:
                 self._progress = time.monotonic()
 
-    async def _attempt(self, test: ExpectedDecision, attempt: Attempt) -> None:
+    async def _attempt(self, test: ExpectedDecision, attempt: Attempt, earlier: Sequence[asyncio.Task[None]]) -> None:
+        """Propose a test, and clean up after it. A release waits for the `earlier` holds, which it would cancel."""
         operators = self._cluster.operators
         holds = [hold for hold in test.proposal.released_holds if not hold["pending"]]
+        if earlier and test.proposal.action == RELEASE:
+            await asyncio.wait(earlier)
         async with self._turn_of(attempt.target):
             for hold in holds:
                 await operators.enact(hold["action"], attempt.target, **_patterns(hold["action"], hold))
@@ -228,7 +236,9 @@ class DecisionTester:
             decision = proposal.decision if proposal.decided else await operators.decide(proposal.id, VoteValue.REJECT)
             is_approved = decision is Decision.APPROVED
             if (is_approved and proposal.action in HOLD_ACTIONS) or (holds and not is_approved):
-                await operators.enact(RELEASE, attempt.target)
+                if earlier:
+                    await asyncio.wait(earlier)
+                await operators.enact(RELEASE, attempt.target, seen=parse_proposal_id(proposal.id))
 
     async def _propose(self, test: ExpectedDecision, attempt: Attempt) -> ProposalInfo | None:
         """Propose a test, and record its outcome. Return None if a step of the clocks has left no time to vote."""
@@ -246,7 +256,7 @@ class DecisionTester:
                 proposal = await operators.client.get_proposal(attempt.proposal_id, timeout_seconds=READ_SECONDS)
                 if proposal.verified and self._record(proposal, attempt):
                     lead_ms = proposal.decided_ms - proposal.created_ms - 1000 * (time.monotonic() - began)
-                    return None if attempt.outcome == "undecided" and lead_ms > CLOCK_JUMP_MS else proposal
+                    return None if attempt.outcome == "undecided" and abs(lead_ms) > CLOCK_JUMP_MS else proposal
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, MAX_POLL_SECONDS)
 

@@ -85,7 +85,7 @@ def check_decisions(
             reason = "even without faults, the voters decide differently when the tests of this target are repeated"
             yield not_run(name, description, reason)
         elif not violations and has_faults and not exposed:
-            reason = "the faults ended before its turn; raise workload.duration_seconds, or pass fewer tests"
+            reason = "the faults ended before its turn; give it a target of its own, or lengthen the scenario"
             yield not_run(name, description, reason)
         else:
             yield check_result(name, description, detail, violations)

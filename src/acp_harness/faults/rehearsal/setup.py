@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -166,10 +167,13 @@ def read_tests(
     skipped = []
     for file in _test_files(plan, source, policy_texts):
         cases = cases_in(file, DEFAULT_AGENT, "node-1", rules.voting)
+        locations = Counter(case.location for case in cases)
         for index, (test, case) in enumerate(zip(file.content.test, cases, strict=True)):
             proposal = case.policy_input
             # Unless the proposer's own vote is left out, any node can propose, so a killed node-1 delays nothing.
             proposer = test.proposer or (None if rules.approval.proposer_counts else "node-1")
+            # The tests of an inline array have one line, and each check needs a name of its own.
+            location = case.location if locations[case.location] == 1 else f"{case.location}#{index + 1}"
             reason = ""
             if not isinstance(proposal, ProposalInput):
                 if file.text not in policy_texts:
@@ -185,9 +189,9 @@ def read_tests(
             elif proposer and (proposer not in plan.scenario.cluster.voters or any(all_voters(plan.scenario).values())):
                 reason = f"its proposer {proposer} is not a voter throughout the scenario"
             else:
-                tests.append(ExpectedDecision(len(tests), case.name, case.location, test.expect, proposal, proposer))
+                tests.append(ExpectedDecision(len(tests), case.name, location, test.expect, proposal, proposer))
             if reason:
-                skipped.append(not_run(f"{CHECK_PREFIX} {case.location}", case.name, reason))
+                skipped.append(not_run(f"{CHECK_PREFIX} {location}", case.name, reason))
     return tests, skipped
 
 
