@@ -88,6 +88,7 @@ def test_four_voters_of_the_guide_pass_with_a_killed_coordinator(
     assert harness(capsys, *guide_command) == (ExitCode.OK, {})
     during = {attempt.test: attempt for attempt in attempts() if attempt.when == "during fault 1 (kill)"}
     assert [during[test].outcome for test in range(3)] == ["approved", "rejected", "undecided"]
+    assert len(Path("run/control/node-4/answers.jsonl").read_text().splitlines()) <= len(attempts())
     (before,) = (attempt for attempt in attempts() if (attempt.test, attempt.when) == (1, BEFORE))
     assert {node: re.sub(", (late|not counted)", "", vote) for node, vote in before.votes.items()} == {
         "node-1": "approve (the score is 0.95)",

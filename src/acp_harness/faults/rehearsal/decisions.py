@@ -30,12 +30,14 @@ from acp_harness.faults.workload import READ_SECONDS
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.grouping import group_by_key
 from replication._util.limits import parse_proposal_id
-from replication._util.tasks import cancel_all
+from replication._util.tasks import cancel_all, wait_at_most
 from replication.api.client import new_request_id
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE, RESTRICT
 from replication.consensus.model import Decision, VoteValue
 from replication.consensus.rules import Poll
+from replication.policy.engine import ReleasedHold
+from replication.protocol.schema.tally import TallyCause
 
 BEFORE: Final = "before the faults"
 TRIAL: Final = "in a trial"
@@ -50,7 +52,9 @@ TURN_SECONDS: Final = 0.3
 CONCURRENT_TESTS: Final = 16
 
 CLOCK_JUMP_MS: Final = 300_000
-"""The difference between block time and real time from which a step of the clocks, or its repair, ended a proposal."""
+"""The lead of block time over real time from which a proposal counts as ended by a step of the clocks."""
+MAX_CLOCK_STEPS: Final = 2
+"""How often such a proposal is made again, because it has left the voters no time."""
 
 _TARGETS_WITH_ONE_NAME: Final = ("", EVERY_TARGET)
 
@@ -228,11 +232,14 @@ class DecisionTester:
             await asyncio.wait(earlier)
         async with self._turn_of(attempt.target):
             for hold in holds:
-                await operators.enact(hold["action"], attempt.target, **_patterns(hold["action"], hold))
+                await self._impose(hold, attempt.target)
             if attempt.when not in (BEFORE, TRIAL) and not self._is_fault_phase:
                 attempt.when = AFTER
-            while (proposal := await self._propose(test, attempt)) is None:
-                pass
+            for _ in range(MAX_CLOCK_STEPS + 1):
+                began = time.monotonic()
+                proposal = await self._propose(test, attempt)
+                if not _is_ended_by_clock(proposal, time.monotonic() - began):
+                    break
             decision = proposal.decision if proposal.decided else await operators.decide(proposal.id, VoteValue.REJECT)
             is_approved = decision is Decision.APPROVED
             if (is_approved and proposal.action in HOLD_ACTIONS) or (holds and not is_approved):
@@ -240,10 +247,16 @@ class DecisionTester:
                     await asyncio.wait(earlier)
                 await operators.enact(RELEASE, attempt.target, seen=parse_proposal_id(proposal.id))
 
-    async def _propose(self, test: ExpectedDecision, attempt: Attempt) -> ProposalInfo | None:
-        """Propose a test, and record its outcome. Return None if a step of the clocks has left no time to vote."""
+    async def _impose(self, hold: ReleasedHold, target: str) -> None:
+        """Give a release a hold to end. During a fault, the hold may stay open, so that the release meets the fault."""
+        operators, action = self._cluster.operators, hold["action"]
+        proposal_id = await operators.submit(action, target, None, _patterns(action, hold), new_request_id())
+        seconds = TURN_SECONDS if self._is_fault_phase else self._recovery_seconds / 2
+        await wait_at_most(seconds, operators.decide(proposal_id, VoteValue.APPROVE))
+
+    async def _propose(self, test: ExpectedDecision, attempt: Attempt) -> ProposalInfo:
+        """Propose a test, and return the proposal once its outcome is recorded."""
         operators, wanted = self._cluster.operators, test.proposal
-        began = time.monotonic()
         options = {"node": test.proposer, **_patterns(wanted.action, wanted.restriction)}
         request_id = f"{TEST_PREFIX}{test.number}-{new_request_id()}"
         attempt.proposal_id = await operators.submit(
@@ -255,8 +268,7 @@ class DecisionTester:
             with suppress(*FAILURES):
                 proposal = await operators.client.get_proposal(attempt.proposal_id, timeout_seconds=READ_SECONDS)
                 if proposal.verified and self._record(proposal, attempt):
-                    lead_ms = proposal.decided_ms - proposal.created_ms - 1000 * (time.monotonic() - began)
-                    return None if attempt.outcome == "undecided" and abs(lead_ms) > CLOCK_JUMP_MS else proposal
+                    return proposal
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, MAX_POLL_SECONDS)
 
@@ -297,6 +309,14 @@ class DecisionTester:
     def _is_retried(self, answer: PolicyAnswer) -> bool:
         """Return whether a failure may be due to a fault, so that the node's next attempt is worth waiting for."""
         return answer.may_be_due_to(self._faults_began, self._faults_ended)
+
+
+def _is_ended_by_clock(proposal: ProposalInfo, seconds: float) -> bool:
+    """Return whether a step of the clocks, or its repair, has ended a proposal of this real age without a decision."""
+    if proposal.tally is None or _outcome(proposal.decision) != "undecided":
+        return False
+    lead_ms = proposal.decided_ms - proposal.created_ms - 1000 * seconds
+    return proposal.tally.cause is TallyCause.CLOCK_REPAIR or lead_ms > CLOCK_JUMP_MS
 
 
 def _outcome(decision: Decision) -> str:
