@@ -2,7 +2,7 @@
 
 A declaration is a list of patterns: the key `files` in a policy file, or `ACP_FILES` in a module. A pattern such as `*`
 easily covers more than its author has in mind, and a copy goes to other hosts. No pattern therefore reaches a hidden
-file, a cluster's directory, or anything outside the policy's directory.
+file, a key, a cluster's directory, or anything outside the policy's directory.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from __future__ import annotations
 import ast
 import glob
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Callable, Iterator
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,12 +22,16 @@ from replication.policy.errors import PolicyError
 VARIABLE: Final = "ACP_FILES"
 
 MAX_DECLARED_BYTES: Final = 2 * 2**20
-"""The total size of a policy's declared files. A running node compares them with their source, and backs them up."""
+MAX_DECLARED_FILES: Final = 200
+"""The total size and number of declared files. A running node compares them with their source, and backs them up."""
 
-MAX_DECLARED_FILES: Final = 1000
-
-_MAX_MATCHES: Final = 10 * MAX_DECLARED_FILES
+_MAX_MATCHES: Final = 10_000
 """The number of paths that one pattern may match, including directories and the files that stay behind."""
+
+PRIVATE_KEY: Final = re.compile(rb"^-----BEGIN [A-Z ]*PRIVATE KEY-----", re.MULTILINE)
+
+_SECRET_SUFFIXES: Final = (".key", ".token", ".backup")
+"""The endings of the files with secrets that `acp` writes outside a cluster's directory."""
 
 _CLUSTER_CONTENTS: Final = ("ca", "clients", "keys", "tls", "signing.pem")
 
@@ -85,10 +91,14 @@ def declared_files(declaration: Declaration, root: Path) -> list[Path]:
     matches = list(islice(_matches(declaration.directory, str(pattern)), _MAX_MATCHES + 1))
     if len(matches) > _MAX_MATCHES:
         raise declaration.error(f"which matches more than {_MAX_MATCHES:,} paths. Narrow the pattern.")
+    is_cluster, real_path = cache(_is_cluster_directory), cache(os.path.realpath)  # Most files share their directory.
     # `Path.is_dir` can raise.
-    obstacles = {file: _obstacle(file, root) for file in sorted(matches) if not os.path.isdir(file)}  # noqa: PTH112
+    obstacles = {file: _obstacle(file, root, is_cluster) for file in sorted(matches) if not os.path.isdir(file)}  # noqa: PTH112
     files = [file for file, obstacle in obstacles.items() if not obstacle]
     for file in files:
+        is_direct = real_path(file.parent) == str(Path(real_path(root), file.parent.relative_to(root)))
+        if is_direct and not os.path.islink(file) and os.path.isfile(file):  # noqa: PTH113, PTH114
+            continue
         if obstacle := _link_obstacle(file, root):
             raise declaration.error(f"but {file} leads to a file that {obstacle}")
     if not obstacles:
@@ -111,12 +121,14 @@ def _matches(directory: Path, pattern: str) -> Iterator[Path]:
         yield from (directory / name for name in glob.iglob(expression, root_dir=directory, recursive=True))  # noqa: PTH207
 
 
-def _obstacle(file: Path, root: Path) -> str:
+def _obstacle(file: Path, root: Path, is_cluster: Callable[[Path], bool]) -> str:
     """Return the reason why a file is never copied, with the fix, or an empty string."""
     name = file.relative_to(root)
     if any(part.startswith(".") or part == "__pycache__" for part in name.parts):
         return "is hidden, and hidden files are never copied. Rename it, or pass a secret in an environment variable."
-    if any(_is_cluster_directory(root / parent) for parent in name.parents):
+    if file.suffix in _SECRET_SUFFIXES:
+        return "looks like a key, a token or a backup, which are never copied. Put it on each node that needs it."
+    if any(is_cluster(root / parent) for parent in name.parents):
         return (
             "is in a cluster's directory, which has private keys. Keep the policy and its files in another directory."
         )
@@ -133,7 +145,7 @@ def _link_obstacle(file: Path, root: Path) -> str:
     # In a Kubernetes volume, every file is a link into the hidden directory of the current version.
     for real_root in (Path(os.path.realpath(root / "..data")), Path(os.path.realpath(root))):
         if target.is_relative_to(real_root) and real_root.is_relative_to(os.path.realpath(root)):
-            return _obstacle(target, real_root)
+            return _obstacle(target, real_root, _is_cluster_directory)
     return f"is outside {root}. Replace the link with the file."
 
 

@@ -23,9 +23,12 @@ PROJECT = {
     "rules/.secret": "",
     "rules/__pycache__/a.pyc": "",
     ".env": "KEY=1",
+    "alice-laptop.key": "",
+    "rules/host.token": "",
     ".git/config": "",
     "cluster/genesis.json": "",
     "cluster/clients/admin.key": "",
+    "cluster/clients/admin.crt": "",
     "cluster/node-1/node.log": "",
     "founding/ca/ca.key": "",
     "node/keys/signing.pem": "",
@@ -68,6 +71,12 @@ EVERYTHING = {"blocked.txt", "helper.py", "rules/a.py", "rules/deep/b.json"}
 )
 def test_copy_has_the_declared_files_and_their_imports(project: Path, pattern: str, names: set[str]) -> None:
     assert declaring(project, pattern).copy.keys() == {"policy.toml", "voter.py", *names}
+
+
+def test_private_key_is_not_copied_under_any_name(project):
+    write(project, {"rules/client.pem": "A comment\n-----BEGIN EC PRIVATE KEY-----\n"})
+    with pytest.raises(PolicyError, match=r"client\.pem has a private key"):
+        declaring(project, "rules")
 
 
 @pytest.mark.parametrize("table", ["[voter]", '[[check]]\nname = "own"'])

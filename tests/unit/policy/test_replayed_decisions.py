@@ -67,6 +67,7 @@ def replay(
         ("aar-", "n---", "rejected", {"cause": "window"}, "undecided"),
         ("aa--", "--r-", "no_quorum", {"cause": "window", "late": "---a"}, "rejected"),
         ("a---", "r---", "no_quorum", {"cause": "expired"}, "no_quorum"),
+        ("AA--", "nnnr", "no_quorum", {"cause": "expired", "late": "--A-"}, "no_quorum"),
         ("----", "aaaa", "no_quorum", {"cause": "expired"}, "approved"),
         ("----", "aaaa", "no_quorum", {"cause": "superseded"}, "no_quorum"),
     ],

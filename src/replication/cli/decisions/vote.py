@@ -87,7 +87,7 @@ def vote(
     current = client.get_proposal(proposal_id)
     is_final = not yes and not client.epoch().rules.allow_vote_change
     question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
-    if can_vote_late(current, voter, host_time_ms()):
+    if not yes and can_vote_late(current, voter, client.epoch().rules, host_time_ms()):
         question = f"{LATE_NOTICE} {question}"
     epochs = _before_vote(client, current, membership, "" if yes else question)
     proposal = client.vote(proposal_id, value, reason, digest=current.digest, request_id=request_id)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from msgspec import structs
+
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import APPROVER
 from replication.consensus.model import VoteValue
@@ -40,7 +42,10 @@ def replayed_decision(
     if all(value is recorded.get(voter) for voter, value in replaced.items()):
         return past
     # A late vote would have been in time if the proposal had stayed open, but not if its time had run out.
-    in_time = recorded if cause == TallyCause.SETTLED else {vote.voter_id: vote.value for vote in proposal.votes}
+    if cause != TallyCause.SETTLED:
+        proposal = structs.replace(proposal, late_votes=())
+        replaced = {voter: _vote(proposal, voter, answer) for voter, answer in answers.items()}
+    in_time = {vote.voter_id: vote.value for vote in (*proposal.votes, *proposal.late_votes)}
     for voter, value in {**in_time, **replaced}.items():
         if value is not None:
             poll.cast(voter, VoteValue.ABSTAIN if voter in faulty else value)

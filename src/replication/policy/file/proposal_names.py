@@ -58,7 +58,9 @@ def _problem(comparison: Comparison, names_agent: bool) -> str:
     if subject != "action" and text not in HOLD_ACTIONS:
         return f"the action of a hold is one of {', '.join(sorted(HOLD_ACTIONS))}"
     unseen = UNSEEN_ACTIONS.get(text, "") if operator == "==" else ""  # Excluding such an action is harmless.
-    return unseen or action_problem(text) or misspelling_in([text])
+    if misspelling := misspelling_in([text]):
+        return f'{misspelling}. If your voting rules already define it, write action.matches("^({text})$")'
+    return unseen or action_problem(text)
 
 
 def _part_problem(text: str) -> str:

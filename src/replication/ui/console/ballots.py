@@ -68,7 +68,7 @@ def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> V
     submitted = cache.submitted_vote(proposal)
     may_change = cache.rules.allow_vote_change and user.approver is None
     not_signing = {} if cache.overview is None else cache.overview.signing_disabled_reason
-    late = [name for name in user.voters if can_vote_late(proposal, name, host_time_ms())]
+    late = [name for name in user.voters if can_vote_late(proposal, name, cache.rules, host_time_ms())]
     reasons = {
         name: views.vote_disabled_reason(
             proposal, name, submitted, not_signing.get(name, ""), may_change=may_change, may_be_late=name in late

@@ -90,24 +90,24 @@ async def vote_on_calls(
             problem = await _cast(console, user, call, value, reason, statements.get(call.id))
             deadline = time.monotonic() + (0 if problem else CONFIRM_SECONDS)
             call = await console.cache.reread(call)
-            while _is_pending(call, user, value) and time.monotonic() < deadline:
+            while _is_pending(console, call, user, value) and time.monotonic() < deadline:
                 await asyncio.sleep(MIN_REFRESH_SECONDS)
                 call = await console.cache.reread(call)
         if _is_counted(call, user, value):
             return VoteResult(call, value, "")
         if call.decided and any(has_chosen(call, name, value) for name in user.voters):
             return VoteResult(call, value, "", is_late=True)
-        if _is_pending(call, user, value):
+        if _is_pending(console, call, user, value):
             return VoteResult(call, value, problem or "The vote was sent, but is not in the audit log yet.")
         return VoteResult(call, value, problem or "Voting has ended.")
 
     return await asyncio.gather(*map(vote_on, calls))
 
 
-def _is_pending(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
+def _is_pending(console: Console, call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
     """Return whether a user's vote has not counted, and may still enter the audit log."""
-    is_open = not call.decided or any(can_vote_late(call, name, host_time_ms()) for name in user.voters)
-    return is_open and not _is_counted(call, user, value)
+    may_be_late = any(can_vote_late(call, name, console.cache.rules, host_time_ms()) for name in user.voters)
+    return (may_be_late or not call.decided) and not _is_counted(call, user, value)
 
 
 def _is_counted(call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:

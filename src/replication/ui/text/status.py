@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, assert_never
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.grouping import group_by_key
-from replication._util.limits import LATE_VOTE_MS
+from replication._util.limits import LATE_VOTE_MS, LATE_VOTES_VERSION
 from replication._util.plural import pluralize
 from replication.api.incidents import is_superseded_report
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, Membership
@@ -131,10 +131,11 @@ def describe_missing(proposal: ProposalInfo) -> str:
     return f"Needs {_describe_requirements(missing)}." if missing else ""
 
 
-def can_vote_late(proposal: ProposalInfo, voter: str, now_ms: int) -> bool:
+def can_vote_late(proposal: ProposalInfo, voter: str, rules: ClusterRules, now_ms: int) -> bool:
     """Return whether a decided proposal lacks a voter's vote, and is recent enough to record it."""
     is_recent = proposal.decided and now_ms <= proposal.decided_ms + LATE_VOTE_MS
-    return is_recent and proposal.kind.gets_late_votes and proposal.vote_of(voter) is None
+    takes_late_votes = proposal.kind.gets_late_votes and rules.protocol_version >= LATE_VOTES_VERSION
+    return is_recent and takes_late_votes and proposal.vote_of(voter) is None
 
 
 def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
