@@ -28,12 +28,12 @@ def end_with_parent(parent_pid: int) -> None:
         sys.exit(f"the parent (pid {parent_pid}) exited before this process started")
 
 
-def attached(command: Sequence[str | os.PathLike[str]]) -> list[str]:
+def attached(command: Sequence[str | bytes | os.PathLike[str]]) -> list[str]:
     """Return a command that runs `command`, in the same process, until the thread that starts it ends.
 
     A `preexec_fn` could do the same, but is unsafe in a process that has gRPC's threads.
     """
-    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *map(str, command)]
+    return [sys.executable, "-I", "-S", __file__, str(os.getpid()), *map(os.fsdecode, command)]
 
 
 @contextlib.contextmanager

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import re
 import signal
+import subprocess
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from acp_harness.faults.settings import Expectations
 from acp_harness.faults.testbed.cluster import measure_slowdown
 from acp_harness.faults.testbed.control import ControlDirectory
 from acp_harness.faults.testbed.nodes import SERVING_LOG_MARKER, STOPPING_LOG_MARKER, Claim, NodeUnderTest
+from acp_harness.lifetime import attached
 from replication.node import server
 
 SOON = 20.0
@@ -167,3 +169,8 @@ def test_slow_cluster_startup_scales_time_limits(seconds: float, nodes: int, cor
     expect = Expectations(recovery_seconds=5.0, max_stall_seconds=2.0).scaled(slowdown)
     assert (expect.recovery_seconds, expect.max_stall_seconds) == (5.0 * slowdown, 2.0 * slowdown)
     assert Expectations().scaled(3.0).max_stall_seconds is None
+
+
+def test_attached_command_keeps_its_arguments() -> None:
+    command = attached(["echo", b'{"a":1}', Path("a b"), "$HOME"])
+    assert subprocess.check_output(command) == b'{"a":1} a b $HOME\n'
