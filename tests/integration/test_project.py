@@ -166,7 +166,7 @@ def test_python_subprocesses_do_not_import_from_working_directory() -> None:
     safe = ('sys.executable, "-P", "-m"', 'sys.executable, "-I"')  # -I implies -P.
     assert sorted(line for line in started if not any(start in line for start in safe)) == [
         # This pool gets the same protection from its environment.
-        'pool = multiprocessing.get_context("spawn").Pool(workers)',
+        'pool = multiprocessing.get_context("spawn").Pool(workers, end_with_parent, (os.getpid(),))',
     ]
 
 

@@ -81,7 +81,7 @@ class SharedDissent:
         return bool(self.pairs)
 
 
-class _Split(NamedTuple):
+class _Division(NamedTuple):
     """How the voters divided on a proposal. The test treats proposals with the same split as interchangeable."""
 
     majority: str
@@ -89,7 +89,7 @@ class _Split(NamedTuple):
     dissents: int
 
 
-class _Table(NamedTuple):
+class _PairCounts(NamedTuple):
     """The numbers of proposals on which two voters both voted, by which of the two dissented."""
 
     both: int
@@ -109,9 +109,9 @@ class _Sides:
         minority = "reject" if majority == "approve" else "approve"
         self._bits = {voter: (bits(voter, minority), bits(voter, majority)) for voter in voters}
 
-    def table(self, first: str, second: str) -> _Table:
+    def table(self, first: str, second: str) -> _PairCounts:
         """Count the proposals on which both voters approved or rejected."""
-        return _Table(*((one & other).bit_count() for one in self._bits[first] for other in self._bits[second]))
+        return _PairCounts(*((one & other).bit_count() for one in self._bits[first] for other in self._bits[second]))
 
 
 def find_shared_dissent(proposals: Iterable[Mapping[str, str]]) -> SharedDissent:
@@ -120,12 +120,12 @@ def find_shared_dissent(proposals: Iterable[Mapping[str, str]]) -> SharedDissent
     `proposals` has the votes on each proposal by voter ID, as a `VoteValue` or its text. A pair is judged only on the
     proposals that both approved or rejected, so absences, abstentions and changes of the voters count against nobody.
     """
-    by_split: defaultdict[_Split, list[Mapping[str, str]]] = defaultdict(list)
+    by_split: defaultdict[_Division, list[Mapping[str, str]]] = defaultdict(list)
     for votes in proposals:
         values = list(votes.values())
         (fewer, _), (more, majority) = sorted((values.count(value), value) for value in ("approve", "reject"))
         if fewer < more and fewer + more >= MIN_VOTERS:
-            by_split[_Split(majority, fewer + more, fewer)].append(votes)
+            by_split[_Division(majority, fewer + more, fewer)].append(votes)
     count = sum(map(len, by_split.values()))
     if count < MIN_PROPOSALS:
         return SharedDissent(
@@ -148,7 +148,7 @@ def _groups(voters: Sequence[str], pairs: Iterable[DissentingPair]) -> tuple[tup
     return tuple(map(tuple, find_blocs(links, 1)[0]))
 
 
-def _test_pair(voters: tuple[str, str], sides: Mapping[_Split, _Sides], level: float) -> DissentingPair | None:
+def _test_pair(voters: tuple[str, str], sides: Mapping[_Division, _Sides], level: float) -> DissentingPair | None:
     """Return the more innocent result of the two tests, or None if its probability is not below `level`."""
     approved, rejected = (
         {split: votes.table(*voters) for split, votes in sides.items() if split.majority == majority}
@@ -162,9 +162,9 @@ def _test_pair(voters: tuple[str, str], sides: Mapping[_Split, _Sides], level: f
     return DissentingPair(voters, shared, expected, p_value) if p_value < level else None
 
 
-def _fisher(tables: Iterable[_Table]) -> list[float]:
+def _fisher(tables: Iterable[_PairCounts]) -> list[float]:
     """Return the probability of each number of shared dissents, given how often each voter dissents."""
-    table = _Table(*map(sum, zip(_Table(0, 0, 0, 0), *tables, strict=True)))
+    table = _PairCounts(*map(sum, zip(_PairCounts(0, 0, 0, 0), *tables, strict=True)))
     # Two voters that almost always dissent would look independent, because they leave nothing to compare with.
     table = table._replace(neither=max(table.neither, table.both - table.first - table.second))
     total, first, second = sum(table), table.both + table.first, table.both + table.second
@@ -183,7 +183,7 @@ def _given_rates(shared: int, one: Sequence[float], other: Sequence[float]) -> t
     return tail, sum(both * chance for chances in (one, other) for both, chance in enumerate(chances))
 
 
-def _chances(tables: Mapping[_Split, _Table]) -> Iterator[tuple[int, float]]:
+def _chances(tables: Mapping[_Division, _PairCounts]) -> Iterator[tuple[int, float]]:
     """For each split with two or more dissenters, yield its number of proposals and the chance that they are the pair.
 
     A weak voter is among the dissenters more often than others. Its odds are therefore estimated from the proposals on

@@ -27,7 +27,7 @@ _FORMS: Final = tuple(
 )
 
 
-class Comparison(NamedTuple):
+class LiteralComparison(NamedTuple):
     """One comparison with a literal.
 
     Attributes:
@@ -46,7 +46,7 @@ class Comparison(NamedTuple):
         return self.operator in ("==", "!=", "in")
 
 
-def comparisons_in(source: str) -> Iterator[Comparison]:
+def comparisons_in(source: str) -> Iterator[LiteralComparison]:
     """Yield the comparisons of a valid expression in which one side is a plain path, and the other a literal."""
     strings: list[str] = []
     text = _normalized(source, strings)
@@ -56,7 +56,7 @@ def comparisons_in(source: str) -> Iterator[Comparison]:
         for number in re.findall(r'(?<!: )"(\d+)', match["strings"]):  # The values of a map are not compared.
             literal = strings[int(number)]
             if operator != "matches" or re.fullmatch(r"[\w ]*", literal := literal.strip("^$")):
-                yield Comparison(subject, operator, literal)
+                yield LiteralComparison(subject, operator, literal)
 
 
 def _normalized(source: str, strings: list[str]) -> str:
@@ -76,7 +76,7 @@ def _normalized(source: str, strings: list[str]) -> str:
 
 
 def _subject(path: str, before: str) -> str:
-    """Return `Comparison.subject` for a path, given the text that precedes it."""
+    """Return `LiteralComparison.subject` for a path, given the text that precedes it."""
     root, *keys = re.sub(r" \[ \d \]", "", path).split(" . ")
     # Remove the finished brackets, so that only the loops around the path are left.
     while (shorter := re.sub(r"\( [^()]*\)", "#", before)) != before:

@@ -193,7 +193,7 @@ COMMANDS: Final[Commands] = {
         "audit stream": (".audit.audit_stream:stream", "Stream tool calls and decisions as OCSF events in JSON Lines."),
         "audit report": (
             ".audit.audit_report:report",
-            "Summarize the cluster's decisions and each voter's participation.",
+            "Summarize the cluster's decisions, and judge each voter.",
         ),
     },
     "Operations": {

@@ -12,7 +12,7 @@ from agent_consensus.formats.names import AGENT_FORM, TARGET_FORM, encode_name, 
 from replication.consensus.approval import PERMIT
 from replication.consensus.holds import HOLD_ACTIONS, STATUS_ACTIONS
 from replication.consensus.model import ACTION_FORM, is_action
-from replication.policy.comparisons import Comparison, comparisons_in
+from replication.policy.comparisons import LiteralComparison, comparisons_in
 from replication.protocol.schema.action_names import misspelling_in
 from replication.protocol.schema.voting_rules import GRANT
 
@@ -47,7 +47,7 @@ def condition_problems(source: str) -> Iterator[str]:
             yield f"when compares {comparison.subject} with {comparison.text!r:.80}, which is impossible: {problem}"
 
 
-def _problem(comparison: Comparison, names_agent: bool) -> str:
+def _problem(comparison: LiteralComparison, names_agent: bool) -> str:
     subject, operator, text = comparison
     if subject == "target":
         return target_problem(text, names_agent=names_agent) if comparison.is_whole else _part_problem(text)
