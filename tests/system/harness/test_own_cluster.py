@@ -306,3 +306,16 @@ def test_only_voter_with_a_data_file_passes_a_kill_and_its_replay_without_the_or
     Path("run").rename("moved")
     assert harness(capsys, "replay", "moved") == (ExitCode.OK, {})
     assert {attempt.outcome for attempt in attempts()} == {"rejected"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("hang", ["time.sleep(600)", "asyncio.sleep(600)"])
+def test_voter_that_hangs_fails_although_its_time_limit_is_longer_than_the_run(hang, capsys):
+    Path("stuck.py").write_text(
+        "import asyncio, time\nasked = []\ndef vote(proposal):\n    asked.append(proposal)\n"
+        f"    return {hang} if proposal.voter == 'node-3' and len(asked) == 2 else 'reject'\n"
+    )
+    Path("policy.toml").write_text('voter = { entry = "stuck:vote", timeout_seconds = 25 }')
+    code, checks = harness(capsys, "run", "short.toml", "--policy", "policy.toml")
+    assert (code, list(checks)) == (ExitCode.VERIFICATION, ["voter-function"])
+    assert re.search("on node-3: did not .* within 25 s", checks["voter-function"]["violations"][0])

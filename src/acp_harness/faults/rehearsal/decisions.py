@@ -22,7 +22,7 @@ from msgspec import Struct
 
 from acp_harness.faults.kinds.cluster_faults import LoseCluster, RestoreVoter
 from acp_harness.faults.operators import FAILURES
-from acp_harness.faults.rehearsal.node_side import TEST_PREFIX, AnswerLog, PolicyAnswer
+from acp_harness.faults.rehearsal.node_side import IN_PROGRESS, TEST_PREFIX, AnswerLog, PolicyAnswer
 from acp_harness.faults.rehearsal.setup import ExpectedDecision, Rehearsal
 from acp_harness.faults.scenario import FaultLog
 from acp_harness.faults.testbed.cluster import ClusterUnderTest
@@ -152,10 +152,22 @@ class DecisionTester:
         self._faults_ended = self._progress = time.monotonic()
 
     async def finish(self) -> None:
-        """Wait for the attempts that are in progress, and propose each test once more."""
+        """Wait for the attempts that are in progress, propose each test once more, and wait for the voters."""
         await asyncio.gather(*self._tasks)
         self._progress = time.monotonic()
         await asyncio.gather(*(self._round(target, AFTER) for target in self._repeatable))
+        if self._rehearsal.deciding:
+            seconds = max(self._rehearsal.deciding.values()) + self._recovery_seconds
+            await wait_at_most(seconds, asyncio.gather(*map(self._await_answers, self._live_voters())))
+
+    async def _await_answers(self, voter: str) -> None:
+        """Wait for the questions that a voter is working on, because only its time limit shows that it hangs."""
+        directory = self._cluster.nodes[voter].control_dir.path
+        markers, log = list(directory.glob(IN_PROGRESS)), AnswerLog(directory)
+        while any(marker.exists() for marker in markers):
+            if any(answer.error and not self._is_retried(answer) for answer in log.refresh().answers):
+                return
+            await asyncio.sleep(POLL_SECONDS)
 
     async def abandon(self) -> None:
         """Cancel the attempts that are in progress."""

@@ -11,6 +11,7 @@ import re
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -26,11 +27,16 @@ from replication.policy.engine import PolicyErrorLog, ProposalInput, ReleasedHol
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.result import Evaluation
+from replication.policy.worker import PolicyProcess
+from replication.policy.worker_pipe import Outcome
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.tool_calls.permits import PROBE_NAME
 
 TEST_PREFIX: Final = f"{FOR_VOTERS_PREFIX}test-"
 """The start of the request ID of a test's proposal. The test's number and a hyphen follow."""
+
+IN_PROGRESS: Final = "evaluating-*"
+"""The pattern of the empty files in a control directory, of which one exists during each evaluation of proposals."""
 
 _CRASHES: Final = ("terminated its worker", "exceeded the CPU time")
 """The starts of the errors for which the policy itself has ended its worker."""
@@ -76,7 +82,9 @@ class PolicyAnswer(Struct, frozen=True):
 
     def may_be_due_to(self, begin: float, end: float) -> bool:
         """Return whether this is a timeout or a lost worker, and no crash, during a fault with these times."""
-        is_interrupted = self.is_lost and not self.error.startswith(_CRASHES)
+        # A worker that had most of its time after the fault was not held up by it.
+        is_held_up = self.answered - end <= end - self.asked
+        is_interrupted = self.is_lost and is_held_up and not self.error.startswith(_CRASHES)
         is_timeout = _RAISED_TIMEOUT.search(self.error) is not None
         return (is_interrupted or is_timeout) and begin <= self.answered and self.asked <= end
 
@@ -109,6 +117,9 @@ def install_rehearsal(control: FaultControl) -> None:
     script = json.decode((control.path / SCRIPT_FILE).read_bytes(), type=NodeScript)
     rules = ProposalRules(LoadedFile("acp-harness.toml", script.rules))
     asked: dict[str, float] = {}
+    numbers = count()
+    for file in control.path.glob(IN_PROGRESS):  # A killed node has left it.
+        file.unlink()
 
     @patch_method(Core, "take_policy_requests")
     def take_policy_requests(core: Core, method: Any) -> list[tuple[Proposal, bytes]]:
@@ -133,6 +144,18 @@ def install_rehearsal(control: FaultControl) -> None:
     def ask(queue: PolicyQueue[Any], method: Any, key: Any, question: WorkerInput, *owner: str) -> None:
         asked[_identity(question)] = time.monotonic()
         method(queue, key, question, *owner)
+
+    @patch_method(PolicyProcess, "submit")
+    async def submit(process: PolicyProcess, method: Any, questions: Sequence[WorkerInput]) -> list[Outcome]:
+        marker = control.path / IN_PROGRESS.replace("*", str(next(numbers)))
+        if isinstance(questions[0], ProposalInput):
+            marker.touch()
+        outcomes: list[Outcome] = await method(process, questions)
+        if isinstance(outcomes[-1], Evaluation):
+            marker.unlink(missing_ok=True)
+        else:
+            outcomes[-1].add_done_callback(lambda _: marker.unlink(missing_ok=True))
+        return outcomes
 
     @patch_method(PolicyErrorLog, "add")
     def add(log: PolicyErrorLog, method: Any, question: WorkerInput, evaluation: Evaluation) -> None:
