@@ -28,7 +28,9 @@ from typing import Any, Final
 ROOT: Final = Path(__file__).resolve().parents[1]
 SYSTEM_PATH: Final = "/usr/bin:/bin"
 
-INHERITED: Final = re.compile(r"CI|PYTEST_FLAGS|PIP_\w+|SSL_CERT_\w+|\w+_CA_BUNDLE|\w+_PROXY", re.IGNORECASE)
+INHERITED: Final = re.compile(
+    r"CI|AFTER_FIRST_RUN|PYTEST_FLAGS|PIP_\w+|SSL_CERT_\w+|\w+_CA_BUNDLE|\w+_PROXY", re.IGNORECASE
+)
 """The variables that configure pytest, and those with which this machine reaches its package index."""
 
 CLEAN_RESULT: Final = re.compile(r"^=+ \d+ passed(, \d+ deselected)? in .* =+$", re.M)
