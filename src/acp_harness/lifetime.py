@@ -18,12 +18,14 @@ from typing import Any, Final
 PR_SET_PDEATHSIG: Final = 1
 """The `prctl` option that sets the parent-death signal, from <linux/prctl.h>."""
 
+POLICY_WORKER: Final = "replication.policy.worker_main"
 
-def end_with_parent(parent_pid: int) -> None:
-    """Make the kernel kill this process when the thread that started it ends."""
+
+def end_with_parent(parent_pid: int, number: signal.Signals = signal.SIGKILL) -> None:
+    """Make the kernel send this process a signal when the thread that started it ends."""
     # Only Linux has prctl. Elsewhere the process still works, but an orphan must be stopped manually.
     with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(number), 0, 0, 0)
     if os.getppid() != parent_pid:
         sys.exit(f"the parent (pid {parent_pid}) exited before this process started")
 
@@ -53,6 +55,22 @@ def attaching_children() -> Iterator[None]:
         BaseEventLoop.subprocess_exec = original  # type: ignore[method-assign]
 
 
+def _end_group_with_leader() -> None:
+    """Fork a process that kills this one's process group when this one ends, and with it whatever a voter started."""
+    leader = os.getpid()
+    if os.fork():
+        return
+    try:
+        os.closerange(0, os.sysconf("SC_OPEN_MAX"))  # The node waits for the end of its worker's pipes.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        end_with_parent(leader, signal.SIGTERM)
+        signal.sigwait([signal.SIGTERM])
+    finally:
+        os.killpg(leader, signal.SIGKILL)
+
+
 if __name__ == "__main__":
     end_with_parent(int(sys.argv[1]))
+    if sys.platform == "linux" and POLICY_WORKER in sys.argv and os.getpgrp() == os.getpid():
+        _end_group_with_leader()
     os.execvp(sys.argv[2], sys.argv[2:])  # noqa: S606  # The harness's own command, without a shell.

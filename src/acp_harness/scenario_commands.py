@@ -12,6 +12,7 @@ from contextlib import suppress
 from itertools import starmap
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
+from xml.etree import ElementTree
 
 import typer
 from msgspec import structs
@@ -195,6 +196,7 @@ def run(
         raise CallerError("Specify either scenarios or --all. `acp-harness list` shows the built-in scenarios.")
     if resume and output_dir is None:
         raise CallerError("--resume requires --output-dir with the directory of the interrupted runs.")
+    _remove_report(junit)
     if names:
         scenarios = [find_scenario(name, scenario_dir) for name in names]
     else:
@@ -219,6 +221,13 @@ def run(
             note(*copier.notes)
             outputs = _Outputs(output_dir, report, junit, keep_cluster)
             return _run_plans(plans, source, outputs, allow_not_run=allow_not_run, resume=resume)
+
+
+def _remove_report(junit: Path | None) -> None:
+    """Remove an earlier JUnit file, which a CI service would publish if this command ended without a result."""
+    with suppress(OSError, ElementTree.ParseError):
+        if junit is not None and junit.is_file() and ElementTree.parse(junit).getroot().tag == "testsuites":  # noqa: S314
+            junit.unlink()
 
 
 def _earlier_inputs(output_dir: Path, target: Path) -> Supplied:
@@ -275,6 +284,7 @@ def replay(
     Examples:
         acp-harness replay runs/first --output-dir runs/second
     """
+    _remove_report(junit)
     plan = read_plan(run_dir)
     with tempfile.TemporaryDirectory(prefix="acp-inputs-") as source:
         copy_inputs(plan, run_dir, Path(source))

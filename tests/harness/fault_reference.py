@@ -61,7 +61,8 @@ KEY_COLUMNS = ("Key", "Type", "Default", "Description")
 
 OWN_CHECKS = {
     "`voter-function`": "No voter function, `[[proposal]]` rule or custom check raises an exception, crashes or "
-    "returns an invalid result, and none times out, except during a fault.",
+    "returns an invalid result, and none times out, except while a fault holds up its own node. "
+    "The run waits for a voter that is still working, and lists the rules that no proposal matched.",
     "`expected-decision FILE:LINE`": "Each proposal of this test in `--proposals` gets the expected decision.",
     "`policy-tests`": "Each policy gives the answers that the `[[test]]` tables in its own files expect. They run "
     "before the cluster starts, as in `acp policy test`.",
@@ -215,6 +216,10 @@ def _own_cluster() -> Iterator[str]:
     yield (
         "Because a voter may rightly reject a repeat, the harness first repeats the tests without faults. If the "
         "decisions change, it gives the target a new name in each round, such as `agent-7-2`."
+    )
+    yield (
+        "If your voting rules make every action wait for a voter that is down, as `proposer_counts = false` does among "
+        "four, the scenario's `max_stall_seconds` does not apply."
     )
     yield "### What a run cannot cover"
     yield "A policy in shadow mode is refused. In these cases, the result is NOT RUN, and names the cause:"

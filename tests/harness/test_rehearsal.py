@@ -202,7 +202,12 @@ def test_voter_function_fails_on_every_error_but_a_timeout_during_a_fault(
     answers: list[PolicyAnswer], has_tests: bool, status: Status
 ) -> None:
     by_node = {"node-1": [answer("approve")], "node-2": answers}
-    assert check_voters(by_node, [["node-1"], ["node-2"]], [(10, 20)], has_tests=has_tests).status is status
+    assert check_voters(by_node, [["node-1"], ["node-2"]], {"node-2": [(10, 20)]}, has_tests=has_tests).status is status
+
+
+def test_timeout_during_the_fault_of_another_node_is_a_failure():
+    by_node = {"node-2": [answer("reject"), answer(error=TIMEOUT, is_lost=True)]}
+    assert check_voters(by_node, [["node-2"]], {"node-1": [(10, 20)]}, has_tests=True).status is Status.FAILED
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ from acp_harness.faults.rehearsal.setup import (
     misfit,
     policy_names,
     read_tests,
+    robust_actions,
     rules_of,
     workload_actions,
 )
@@ -158,7 +159,8 @@ async def load_inputs(plan: RunPlan, source: Path, policy_dir: Path) -> CallInpu
     if problem := misfit(plan, source):
         raise InjectionError(problem)
     rules = rules_of(plan, source)
-    rehearsal = Rehearsal(rules=rules, actions=workload_actions(plan.scenario, rules))
+    may_stall = not robust_actions(plan.scenario.cluster.voters, rules)
+    rehearsal = Rehearsal(rules=rules, actions=workload_actions(plan.scenario, rules), may_stall=may_stall)
     if policy_names(plan):
         return await _supplied_inputs(plan, source, policy_dir, rehearsal)
     is_manual = plan.scenario.cluster.policy == "manual"
@@ -209,6 +211,11 @@ async def _supplied_inputs(plan: RunPlan, source: Path, policy_dir: Path, rehear
             if supplied[name].policy_set.proposal_file
         },
         has_code=any(policy.policy_set.entries for policy in tested.values()),
+        rule_locations={
+            settings[name]: [file.location(("proposal", index, "when")) for index in range(len(file.content.proposal))]
+            for name in used
+            if (file := supplied[name].policy_set.proposal_file)
+        },
         tests=tests,
         script=json.encode(NodeScript(APPROVE_PROPOSALS.decode() if is_automatic else "", holds)),
         checks=checks,

@@ -15,6 +15,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, Protocol
 
+from msgspec import structs
+
 from acp_harness.bugs import find_bug
 from acp_harness.faults.actions import ActionWorkload
 from acp_harness.faults.agents import Agents
@@ -67,6 +69,8 @@ class ClusterRun:
         self.cluster = cluster
         self.directory = directory
         self.expect = scenario.expect.scaled(cluster.slowdown)
+        if rehearsal.may_stall:
+            self.expect = structs.replace(self.expect, max_stall_seconds=None)
         self.samples: list[Sample] = []
         self.injector = FaultInjector(
             plan.schedule, cluster, plan.seed, scenario.random.max_concurrent if scenario.random else 1

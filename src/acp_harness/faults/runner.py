@@ -47,6 +47,7 @@ from acp_harness.faults.cluster_run import ClusterRun, ProgressCallback, cluster
 from acp_harness.faults.errors import InjectionError
 from acp_harness.faults.kinds.cluster_faults import LoseCluster, RestoreVoter
 from acp_harness.faults.kinds.fault import Requirement
+from acp_harness.faults.kinds.network_faults import LinkFault
 from acp_harness.faults.outcome import (
     RESULT_FILE,
     SUCCESSOR_DIR,
@@ -61,7 +62,7 @@ from acp_harness.faults.outcome import (
     write_file,
 )
 from acp_harness.faults.rehearsal.decisions import faults_with_proposals
-from acp_harness.faults.rehearsal.findings import check_decisions, check_voters, lacks_network
+from acp_harness.faults.rehearsal.findings import check_decisions, check_voters, lacks_network, unmatched_rules
 from acp_harness.faults.rehearsal.node_side import AnswerLog
 from acp_harness.faults.rehearsal.supplied import copy_inputs
 from acp_harness.faults.scenario import FaultScenario, make_schedule
@@ -194,6 +195,8 @@ async def _run_and_check(
     """Create the cluster, run the workload and the faults, and return the results of the checks and the metrics."""
     for key, value in plan.scenario.cluster.rules.items() if plan.rules else ():
         progress(f"  the scenario sets the voting rule {key} = {value}, whatever --rules says")
+    if inputs.rehearsal.may_stall:
+        progress("  the voting rules make every action wait for a voter that is down, so a stall is no failure")
     inputs.write_policies()
     await asyncio.to_thread(
         provision, plan.scenario.cluster, directory / "cluster", inputs.policies, inputs.rehearsal.rules
@@ -217,7 +220,7 @@ async def _run_and_check(
     run_data = replace(run_data, node_violations=[text for log in plan.schedule for text in log.node_violations])
     if plan.calls:
         progress(f"  sent {len(run.agents.sent)} of the {len(inputs.calls)} distinct calls")
-    checks += _check_rehearsal(run, run_data, inputs)
+    checks += _check_rehearsal(run, run_data, inputs, progress)
     progress("running checks", transient=True)
     for prefix, part in (("", run_data), ("successor ", successor), ("restored ", restored)):
         results = await asyncio.to_thread(run_checks, part) if part else []
@@ -225,7 +228,9 @@ async def _run_and_check(
     return tuple(checks), _compute_metrics(run_data, run.samples, run.cluster)
 
 
-def _check_rehearsal(run: ClusterRun, run_data: RunData, inputs: CallInputs) -> list[CheckResult]:
+def _check_rehearsal(
+    run: ClusterRun, run_data: RunData, inputs: CallInputs, progress: ProgressCallback
+) -> list[CheckResult]:
     """Return the checks of the user's own files, once all processes have stopped.
 
     Raises:
@@ -241,14 +246,28 @@ def _check_rehearsal(run: ClusterRun, run_data: RunData, inputs: CallInputs) -> 
         raise InjectionError("a policy asks a service, which nodes in their own network namespaces cannot reach")
     checks = [*rehearsal.checks]
     if rehearsal.deciding or rehearsal.has_code:
-        deciding = [
-            [node for node in cluster.nodes if cluster.policy_of(node) == policy] for policy in rehearsal.deciding
-        ]
-        periods = (*run_data.fault_periods, *run_data.host_pauses)
-        disturbances = [(cluster.began + begin / 1000, cluster.began + end / 1000) for begin, end in periods]
-        checks.append(check_voters(answers, deciding, disturbances, has_tests=bool(rehearsal.tests)))
+        deciding = {
+            policy: [node for node in cluster.nodes if cluster.policy_of(node) == policy]
+            for policy in rehearsal.deciding
+        }
+        disturbances = {node: _disturbances(run, run_data, node) for node in cluster.nodes}
+        check = check_voters(answers, deciding.values(), disturbances, has_tests=bool(rehearsal.tests))
+        for policy, locations in rehearsal.rule_locations.items():
+            if unmatched := unmatched_rules(locations, (item for node in deciding[policy] for item in answers[node])):
+                remark = f"no proposal matched the rules at {', '.join(unmatched)} on {', '.join(deciding[policy])}"
+                progress(f"  {remark}")
+                check = structs.replace(check, detail=f"{check.detail}; {remark}")
+        checks.append(check)
     has_faults = bool(faults_with_proposals(run.plan.schedule))
     return [*checks, *check_decisions(rehearsal.tests, run.decisions, has_faults=has_faults)]
+
+
+def _disturbances(run: ClusterRun, run_data: RunData, node: str) -> list[tuple[float, float]]:
+    """Return the monotonic times in which a fault or a pause of the machine could hold up a node's policy."""
+    own = (log for log in run.plan.schedule if node in log.voters and not isinstance(log.fault, LinkFault))
+    faults = [(log.began_ms, log.ended_ms or run_data.healed_ms) for log in own if log.began_ms is not None]
+    began = run.cluster.began
+    return [(began + begin / 1000, began + end / 1000) for begin, end in (*faults, *run_data.host_pauses)]
 
 
 def _clean_up(directory: Path, keep: bool) -> None:

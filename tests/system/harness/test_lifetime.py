@@ -17,11 +17,11 @@ from replication._util.host.processes import ProcessTable
 pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="needs prctl"), pytest.mark.timeout(300)]
 
 HANGING_VOTER = """
-import pathlib, time
+import pathlib, subprocess, sys
 
 def vote(proposal):
-    pathlib.Path("DIRECTORY", proposal.voter).touch()
-    time.sleep(600)
+    with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"]):
+        pathlib.Path("DIRECTORY", proposal.voter).touch()
 """
 
 PLAIN_NODES = """

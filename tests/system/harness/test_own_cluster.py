@@ -319,3 +319,19 @@ def test_voter_that_hangs_fails_although_its_time_limit_is_longer_than_the_run(h
     code, checks = harness(capsys, "run", "short.toml", "--policy", "policy.toml")
     assert (code, list(checks)) == (ExitCode.VERIFICATION, ["voter-function"])
     assert re.search("on node-3: did not .* within 25 s", checks["voter-function"]["violations"][0])
+
+
+@pytest.mark.slow
+def test_rules_that_wait_for_a_killed_voter_pass_and_an_unused_rule_is_named(capsys):
+    Path("rules.toml").write_text("approval.proposer_counts = false")
+    rule = "[[proposal]]\nwhen = '{}'\nvote = 'approve'\nreason = 'a rule'\n"
+    Path("policy.toml").write_text(rule.format('action == "throtle"') + rule.format("true"))
+    options = "--rules", "rules.toml", "--policy", "policy.toml", "--junit", "junit.xml"
+    assert harness(capsys, "run", "coordinator-killed", *options) == (ExitCode.OK, {})
+    assert "no proposal matched the rules at policy.toml:2 on node-1," in Path("junit.xml").read_text()
+
+
+def test_earlier_junit_file_does_not_outlive_a_run_that_cannot_start():
+    Path("junit.xml").write_text("<testsuites/>")
+    assert main(["run", "short.toml", "--policy", "missing.py", "--junit", "junit.xml"]) != ExitCode.OK
+    assert not Path("junit.xml").exists()

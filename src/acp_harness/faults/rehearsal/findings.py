@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 from acp_harness.faults.outcome import CheckResult, check_result, not_run
@@ -23,7 +23,7 @@ _NO_NETWORK: Final = re.compile(r"raised \w*(Connect|URLError|gaierror|OSError|T
 def check_voters(
     answers: Mapping[str, Sequence[PolicyAnswer]],
     deciding: Collection[Sequence[str]],
-    disturbances: Sequence[tuple[float, float]],
+    disturbances: Mapping[str, Sequence[tuple[float, float]]],
     *,
     has_tests: bool,
 ) -> CheckResult:
@@ -32,21 +32,23 @@ def check_voters(
     Args:
         answers: The answers of each node's policy.
         deciding: For each policy that votes on proposals, the nodes that have run it.
-        disturbances: The start and end of each fault and of each pause of the machine, in monotonic seconds.
+        disturbances: For each node, the start and end of whatever could hold up its policy, in monotonic seconds.
         has_tests: Whether the voters got the user's own proposals, which they may rightly leave without a vote.
     """
 
-    def is_failure(answer: PolicyAnswer) -> bool:
-        return bool(answer.error) and not any(answer.may_be_due_to(*period) for period in disturbances)
+    def is_failure(node: str, answer: PolicyAnswer) -> bool:
+        return bool(answer.error) and not any(answer.may_be_due_to(*period) for period in disturbances.get(node, ()))
 
     named = [(node, answer) for node, items in answers.items() for answer in items]
-    failures = group_by_key((answer.error, (node, answer)) for node, answer in named if is_failure(answer))
+    failures = group_by_key((answer.error, (node, answer)) for node, answer in named if is_failure(node, answer))
     violations = [
         describe_failures(items[0][1].details, [node for node, _ in items])
         for items in sorted(failures.values(), key=len, reverse=True)
     ]
     votes = sum(answer.answer in tuple(VoteValue) for _, answer in named)
     detail = f"{len(named)} answers, {votes} votes, {sum(map(len, failures.values()))} failures"
+    if excused := sum(bool(answer.error) and not is_failure(node, answer) for node, answer in named):
+        detail += f", {pluralize(excused, 'timeout')} during a fault of the same node"
     for nodes in () if violations else deciding:
         own = [answer for node in nodes for answer in answers.get(node, ()) if not answer.error]
         if not any(has_tests or answer.answer in tuple(VoteValue) for answer in own):
@@ -54,6 +56,12 @@ def check_voters(
             reason = f"the policy of {', '.join(nodes)} {problem if own else 'never answered'}"
             return not_run(VOTER_FUNCTION, VOTER_FUNCTION_PROPERTY, reason)
     return check_result(VOTER_FUNCTION, VOTER_FUNCTION_PROPERTY, detail, violations)
+
+
+def unmatched_rules(locations: Sequence[str], answers: Iterable[PolicyAnswer]) -> list[str]:
+    """Return the locations of a policy's `[[proposal]]` rules that decided none of its answers."""
+    matched = {rule for answer in answers for rule in answer.rules}
+    return [location for location in locations if location not in matched]
 
 
 def describe_failures(details: str, nodes: Sequence[str]) -> str:

@@ -69,6 +69,7 @@ class PolicyAnswer(Struct, frozen=True):
         error: What failed and where, or an empty string. It is the same for each failure of one kind.
         details: The same with the text of the exception.
         is_lost: Whether the worker process ended or timed out.
+        rules: The locations of the rules that matched.
     """
 
     digest: str
@@ -79,6 +80,7 @@ class PolicyAnswer(Struct, frozen=True):
     error: str = ""
     details: str = ""
     is_lost: bool = False
+    rules: tuple[str, ...] = ()
 
     def may_be_due_to(self, begin: float, end: float) -> bool:
         """Return whether this is a timeout or a lost worker, and no crash, during a fault with these times."""
@@ -164,7 +166,8 @@ def install_rehearsal(control: FaultControl) -> None:
         digest, sender = (
             (question.digest, question.proposer) if isinstance(question, ProposalInput) else ("", question.enforcer)
         )
-        answer = PolicyAnswer(digest, evaluation.answer, evaluation.reason, asked.pop(_identity(question), now), now)
+        began = asked.pop(_identity(question), now)
+        answer = PolicyAnswer(digest, evaluation.answer, evaluation.reason, began, now, rules=evaluation.rules)
         if errors := evaluation.errors:
             error = f"{errors[0].rule}: {errors[0].summary}" if errors[0].rule else errors[0].summary
             answer = structs.replace(answer, error=error, details=str(errors[0]), is_lost=evaluation.is_lost)

@@ -67,15 +67,19 @@ class Rehearsal:
     Attributes:
         deciding: The policies that vote on proposals, each with the time limit of one vote in seconds.
         has_code: Whether a policy has a voter function or a custom check.
+        rule_locations: The `FILE:LINE` of each `[[proposal]]` rule, by policy.
         actions: The actions that the workload proposes.
+        may_stall: Whether the voting rules make each of those actions wait for a voter that is down.
         script: The content of `control.SCRIPT_FILE`, if the nodes need one.
         checks: What is known before the cluster starts.
     """
 
     deciding: Mapping[PolicySettings, float] = field(default_factory=dict)
     has_code: bool = False
+    rule_locations: Mapping[PolicySettings, Sequence[str]] = field(default_factory=dict)
     rules: ClusterRules = RULES
     actions: Sequence[str] = ACTIONS
+    may_stall: bool = False
     tests: Sequence[ExpectedDecision] = ()
     script: bytes = b""
     checks: Sequence[CheckResult] = ()
@@ -139,18 +143,26 @@ def workload_actions(scenario: FaultScenario, rules: ClusterRules) -> list[str]:
     named = [rule.group for rule in groups if any(not name.startswith(APPROVER) for name in rule.voters)]
     if named and any(all_voters(scenario).values()):
         raise InjectionError(f"the scenario replaces voters, which the group {named[0]} of the voting rules names")
+    return robust_actions(voters, rules) or [action for action in ACTIONS if _approves(rules, action, voters, ())]
+
+
+def robust_actions(voters: Sequence[str], rules: ClusterRules) -> list[str]:
+    """Return the workload's actions that the voters can approve while as many of them are down as they tolerate."""
     faulty = max_byzantine_faults(len(voters))
-    losses = [(2 * voters)[start : start + faulty] for start in range(len(voters))]
-    robust = [action for action in ACTIONS if all(_approves(rules, action, voters, lost) for lost in losses)]
-    return robust or [action for action in ACTIONS if _approves(rules, action, voters, ())]
+    losses = [[*voters, *voters][start : start + faulty] for start in range(len(voters))]
+    return [action for action in ACTIONS if all(_approves(rules, action, voters, lost) for lost in losses)]
 
 
 def _approves(rules: ClusterRules, action: str, voters: Sequence[str], lost: Collection[str]) -> bool:
-    poll = Poll(Electorate(voters), rules.voting, action)
-    for voter in voters:
-        if voter not in lost:
+    """Return whether the remaining voters can approve an action at once, if a suitable one of them proposes it."""
+    remaining = [voter for voter in voters if voter not in lost]
+    for proposer in remaining:
+        poll = Poll(Electorate(voters), rules.voting, action, None, proposer)
+        for voter in remaining:
             poll.cast(voter, VoteValue.APPROVE)
-    return poll.settled() and poll.decision() is Decision.APPROVED
+        if poll.settled() and poll.decision() is Decision.APPROVED:
+            return True
+    return False
 
 
 def read_tests(
@@ -165,8 +177,10 @@ def read_tests(
     """
     tests: list[ExpectedDecision] = []
     skipped = []
+    file_names = Counter[str]()
     for file in _test_files(plan, source, policy_texts):
         cases = cases_in(file, DEFAULT_AGENT, "node-1", rules.voting)
+        file_names[name := Path(file.path).name] += 1
         locations = Counter(case.location for case in cases)
         for index, (test, case) in enumerate(zip(file.content.test, cases, strict=True)):
             proposal = case.policy_input
@@ -174,6 +188,7 @@ def read_tests(
             proposer = test.proposer or (None if rules.approval.proposer_counts else "node-1")
             # The tests of an inline array have one line, and each check needs a name of its own.
             location = case.location if locations[case.location] == 1 else f"{case.location}#{index + 1}"
+            location += f" (file {file_names[name]} of that name)" if file_names[name] > 1 else ""
             reason = ""
             if not isinstance(proposal, ProposalInput):
                 if file.text not in policy_texts:
