@@ -237,11 +237,18 @@ class DecisionTester:
                 self._progress = time.monotonic()
 
     async def _attempt(self, test: ExpectedDecision, attempt: Attempt, earlier: Sequence[asyncio.Task[None]]) -> None:
-        """Propose a test, and clean up after it. A release waits for the `earlier` holds, which it would cancel."""
+        """Propose a test, and clean up after it.
+
+        A release waits for the `earlier` holds, which it would cancel. During a fault, they may need the node that is
+        down, so the release then goes ahead, but ends no hold. The voters get the test's holds in either case.
+        """
         operators = self._cluster.operators
         holds = [hold for hold in test.proposal.released_holds if not hold["pending"]]
+        seen = None
         if earlier and test.proposal.action == RELEASE:
-            await asyncio.wait(earlier)
+            _, unfinished = await asyncio.wait(earlier, timeout=TURN_SECONDS if self._is_fault_phase else None)
+            if unfinished:
+                holds, seen = [], 0
         async with self._turn_of(attempt.target):
             for hold in holds:
                 await self._impose(hold, attempt.target)
@@ -249,7 +256,7 @@ class DecisionTester:
                 attempt.when = AFTER
             for _ in range(MAX_CLOCK_STEPS + 1):
                 began = time.monotonic()
-                proposal = await self._propose(test, attempt)
+                proposal = await self._propose(test, attempt, seen)
                 if not _is_ended_by_clock(proposal, time.monotonic() - began):
                     break
             decision = proposal.decision if proposal.decided else await operators.decide(proposal.id, VoteValue.REJECT)
@@ -266,10 +273,10 @@ class DecisionTester:
         seconds = TURN_SECONDS if self._is_fault_phase else self._recovery_seconds / 2
         await wait_at_most(seconds, operators.decide(proposal_id, VoteValue.APPROVE))
 
-    async def _propose(self, test: ExpectedDecision, attempt: Attempt) -> ProposalInfo:
+    async def _propose(self, test: ExpectedDecision, attempt: Attempt, seen: int | None) -> ProposalInfo:
         """Propose a test, and return the proposal once its outcome is recorded."""
         operators, wanted = self._cluster.operators, test.proposal
-        options = {"node": test.proposer, **_patterns(wanted.action, wanted.restriction)}
+        options = {"node": test.proposer, "seen": seen, **_patterns(wanted.action, wanted.restriction)}
         request_id = f"{TEST_PREFIX}{test.number}-{new_request_id()}"
         attempt.proposal_id = await operators.submit(
             wanted.action, attempt.target, dict(wanted.evidence), options, request_id
