@@ -243,8 +243,10 @@ def test_cluster_session_and_local_session_report_same_statistics(make_cluster: 
 # --------------------------------------------------------------------------------------------- cluster-only behavior
 
 
-def test_decided_proposals_are_searched_by_agent_from_the_newest(manual_cluster, client):
-    ids = [manual_cluster.decide(target).id for target in ("crew/a", "crew-2", "crew")]
+def test_decided_proposals_are_searched_by_agent_from_the_newest(client):
+    ids = [client.propose("quarantine", target).id for target in ("crew/a", "crew-2", "crew")]
+    for name in ids:
+        client.close_proposal(name)
     pages = client.pages(ListProposalsRequest(agent="crew", page_size=1))
     assert [item.id for page in pages for item in page.items] == [ids[2], ids[0]]
     with pytest.raises(InvalidArgumentError, match="only decided"):
