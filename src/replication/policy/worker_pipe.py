@@ -136,8 +136,9 @@ class WorkerPipe(asyncio.SubprocessProtocol):
 
     def _kill(self) -> None:
         self.is_usable = False
-        with suppress(ProcessLookupError):
-            self._transport.kill()
+        if self._transport.get_returncode() is None:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._transport.get_pid(), signal.SIGKILL)  # A function may hang in a program that it runs.
 
     # -------------------------------------------------------------------------------------------------------- responses
 

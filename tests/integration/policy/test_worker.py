@@ -11,6 +11,7 @@ from unittest.mock import patch
 
 import pytest
 from tests.support.policy.function_policies import function_policy
+from tests.support.real_cluster import until as wait_until
 
 from replication.node.runtime.policy_queue import PolicyQueue
 from replication.policy import worker as policy_process
@@ -196,6 +197,18 @@ def test_policy_worker_that_cannot_import_again_keeps_the_error_text_out_of_the_
     assert (evaluation.answer, evaluation.is_lost) == (Answer.ERROR, True)
     assert "password" in diagnostic.message
     assert "password" not in diagnostic.summary + evaluation.reason
+
+
+def test_program_in_which_a_function_hangs_ends_with_its_worker(tmp_path):
+    (tmp_path / "runs.py").write_text(
+        "import pathlib, subprocess, sys\ndef vote(proposal):\n"
+        "    with subprocess.Popen([sys.executable, '-c', 'import time; time.sleep(60)']) as child:\n"
+        "        pathlib.Path('pid').write_text(str(child.pid))\n"
+    )
+    (tmp_path / "runs.toml").write_text('voter = { entry = "runs:vote", timeout_seconds = 1 }')
+    with policy_evaluator(PolicySettings(PolicyKind.FILE, str(tmp_path / "runs.toml")), Path()) as evaluate:
+        assert evaluate(incident()).is_lost
+        wait_until(lambda: not is_running(int((tmp_path / "pid").read_text())), "the program has ended", seconds=10)
 
 
 def test_policy_worker_with_timeout_while_waiting_charges_no_restart(tmp_path: Path) -> None:

@@ -82,7 +82,13 @@ def test_replay_gives_each_voter_its_own_memory(replay, tmp_path):
         "seen = {}\ndef vote(p): return 'approve' if seen.setdefault(p.target, p.voter) == p.voter else 'reject'"
     )
     code, document = replay(policy, "--fail-on-change")
-    assert (code, changes(document), len(document["tests"])) == (ExitCode.OK, [], 12)
+    assert (code, changes(document), len(document["tests"])) == (ExitCode.OK, [], 3)
+
+
+def test_replay_asks_as_each_voter_however_the_function_learns_its_name(replay, tmp_path):
+    policy = tmp_path / "indirect.py"
+    policy.write_text("def vote(p): return 'approve' if 'node-' in repr(p).partition('created_ms')[2] else 'reject'")
+    assert changes(replay(policy)[1]) == []
 
 
 def test_replay_as_one_voter_counts_late_votes_under_the_rules_of_the_time(

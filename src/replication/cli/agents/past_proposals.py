@@ -6,7 +6,6 @@ that a replay without changes does not seem to cover more than it did.
 
 from __future__ import annotations
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -27,7 +26,6 @@ from replication.policy.evaluation.cases import Case
 from replication.policy.evaluation.decisions import replayed_decision
 from replication.policy.evaluation.voters import EvaluatedVoter
 from replication.policy.result import Answer
-from replication.policy.source_files import SourceFiles
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.kinds import ProposalKind
@@ -36,9 +34,6 @@ from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.holds import holds_ended_when_proposed
 
 CONCURRENT_READS: Final = 16
-
-_READS_VOTER: Final = re.compile(rb"""\.voter\b|["']voter["']|\b(asdict|astuple|to_builtins)\b""")
-"""Code that reads a proposal's `voter`, or passes on all of its fields."""
 
 _REASONS: Final = {
     "older": "older than the most recent ones. To include more, specify --since or --last",
@@ -64,7 +59,7 @@ class PastProposals:
 
     Attributes:
         tested: The policy.
-        voter: The voter as which the policy is asked.
+        voter: The voter as which the policy is asked, unless it replaces all.
         replaces_all: Whether the policy replaces the votes of every voter, and not only those of `voter`.
         cases: The inputs for the policy.
         skipped: The number of proposals that are not replayed, by reason.
@@ -96,14 +91,13 @@ class PastProposals:
         for item in listed:
             if item.action in STATUS_ACTIONS:
                 by_target[item.target].append(item)
-        asks_each = self.replaces_all and _may_read_voter(self.tested)
         for proposal in proposals:
             made_in = _epoch_at(epochs, proposal.entry)
             decided_in = _epoch_at(epochs, proposal.tally.entry) if proposal.tally else epochs.latest
             self._proposals.append((proposal, made_in, decided_in))
-            for voter in decided_in.ids if asks_each else [self.voter]:
+            for voter in decided_in.ids if self.replaces_all else [self.voter]:
                 policy_input = _policy_input(proposal, voter, made_in, by_target[proposal.target])
-                name = f"{proposal.action} {proposal.target}".strip() + (f" as {voter}" if asks_each else "")
+                name = f"{proposal.action} {proposal.target}".strip()
                 voted = self._voted(proposal)
                 self.cases.append(Case(name, proposal.id, policy_input, voted=voted, decided=proposal.decision.value))
 
@@ -156,9 +150,8 @@ class PastProposals:
         """Yield the decisions that would change, given the policy's answer for each case."""
         answers = {(case.location, case.policy_input.voter): answer for case, answer in results}
         for proposal, made_in, decided_in in self._proposals:
-            shared = answers.get((proposal.id, self.voter), Answer.NONE)
             voters = (voter for voter in decided_in.ids if self.replaces_all or voter == self.voter)
-            own = {voter: answers.get((proposal.id, voter), shared) for voter in voters}
+            own = {voter: answers[proposal.id, voter] for voter in voters}
             ended = proposal.tally.entry if proposal.tally else 0
             faulty = [voter for voter, entry in self._faulty_since.items() if entry < ended]
             poll = decided_in.poll(proposal.action, proposal.target, proposal.proposer_id, made_in.rules)
@@ -182,15 +175,6 @@ class PastProposals:
 def _epoch_at(epochs: EpochChain, sequence: int) -> Epoch:
     """Return the epoch of an audit entry."""
     return epochs.epochs[sum(end.size <= sequence for end in epochs.ends)]
-
-
-def _may_read_voter(tested: EvaluatedVoter) -> bool:
-    """Return whether the answer may depend on the voter. Otherwise one question serves all, as each may cost money."""
-    file = tested.policy_set.proposal_file
-    if file is None or file.content.voter is None:
-        return file is not None and any("voter" in rule.when for rule in file.content.proposal)
-    source = tested.source or SourceFiles.read(tested.node_dir / str(tested.settings.file))
-    return any(map(_READS_VOTER.search, (source.modules | source.declared).values()))
 
 
 def _policy_input(proposal: ProposalInfo, voter: str, epoch: Epoch, on_target: Sequence[ProposalInfo]) -> ProposalInput:

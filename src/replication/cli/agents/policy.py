@@ -9,7 +9,7 @@ decisions that such differences would change.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
@@ -166,7 +166,7 @@ def run_policy_test(
             cases += past.cases
         results = _evaluate(tested, cases)
     rules = [rule for file in tested.policy_set.files for rule in _rules_in(file)]
-    report = _report(name, results, rules, new_limits, CopiedFiles.of(tested.source))
+    report = _report(name, _merge_voters(results), rules, new_limits, CopiedFiles.of(tested.source))
     return report if past is None else _with_decisions(report, past, results, fail_on_change)
 
 
@@ -204,6 +204,20 @@ def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]
                 answer = evaluation.answer
                 results.append(_TestResult(case, evaluation, case.fails_with(answer), case.differs_from(answer)))
     return sorted(results, key=lambda result: (not result.has_failed, not result.differs))
+
+
+def _merge_voters(results: Sequence[_TestResult]) -> list[_TestResult]:
+    """Return one result for a past proposal on which all voters answer alike, and otherwise one for each voter."""
+    merged = []
+    keys = (result.case.location if result.case.decided else index for index, result in enumerate(results))
+    for group in group_by_key(zip(keys, results, strict=True)).values():
+        if len({(result.evaluation.answer, result.evaluation.rules) for result in group}) == 1:
+            merged.append(group[0])
+            continue
+        for result in group:
+            name = f"{result.case.name} as {result.case.policy_input.voter}"
+            merged.append(result._replace(case=replace(result.case, name=name)))
+    return merged
 
 
 def _rules_in(file: LoadedFile) -> Iterator[_RuleCoverage]:
