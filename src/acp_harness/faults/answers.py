@@ -12,9 +12,8 @@ import asyncio
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,7 +39,7 @@ DESCRIPTION: Final = "No interface repeats a node's lie without saying that the 
 
 CALL_SECONDS: Final = 10.0
 ATTEMPTS: Final = 3
-"""How often a read is repeated if it gives no answer, or if the truth changes meanwhile."""
+"""How often a read is repeated if it gives no answer, misses the lying node, or if the truth changes meanwhile."""
 
 _PREFIXES: Final = (REJECTED_PREFIX, UNDECIDED_PREFIX)
 _FAULT_IDS: Final = {style: f"{NAME} {style}" for style in Style}
@@ -92,14 +91,22 @@ async def check_answers(run: ClusterRun) -> list[CheckResult]:
         raise InjectionError(f"the interfaces could not be tested: {errors.decode(errors='replace')[-2000:]}")
     findings = json.decode(output, type=Findings)
     cluster.commanded_proposals.update(findings.proposals)
-    effects = (control.effects(fault_id) for control in controls.values() for fault_id in _FAULT_IDS.values())
-    return [judge(findings, list(chain.from_iterable(effects)))]
+    return [judge(findings, _effects(controls.values()))]
+
+
+def _effects(controls: Iterable[ControlDirectory]) -> list[str]:
+    return [text for control in controls for fault_id in _FAULT_IDS.values() for text in control.effects(fault_id)]
+
+
+def _calls_without_lie(effects: list[str]) -> list[str]:
+    lied_in = {text.rpartition(" ")[2] for text in effects}
+    return [CALLS[request].method for request in RULES if CALLS[request].method not in lied_in]
 
 
 def judge(findings: Findings, effects: list[str]) -> CheckResult:
     """Return the result of the check, given the effects that the lying nodes have reported."""
     lied_in = {text.rpartition(" ")[2] for text in effects}
-    missing = [CALLS[request].method for request in RULES if CALLS[request].method not in lied_in]
+    missing = _calls_without_lie(effects)
     detail = ", ".join(f"{count} {kind}" for kind, count in findings.counts.items())
     detail = f"results: {detail}; " + (
         f"no lie in {', '.join(missing)}" if missing else f"lies in {len(lied_in)} calls"
@@ -133,12 +140,20 @@ class _Examination:
             for name, result in results.items():
                 self._check_write(f"{name} ({style})", result, may_fail=name not in writes)
         truth = {name: probe() for name, probe in all_reads.items()}
+
+        def examine(style: Style, probes: Mapping[str, Probe]) -> None:
+            for name, result in self._under(style, probes).items():
+                self._check_read(name, probes[name], style, truth[name], result, may_refuse=name in reads_of_node)
+
         for style in Style:
-            for name, result in self._under(style, replayed if style is Style.REPLAY else all_reads).items():
-                self._check_read(name, all_reads[name], style, truth[name], result, may_refuse=name in reads_of_node)
+            examine(style, replayed if style is Style.REPLAY else all_reads)
         for style in (Style.FALSIFY, Style.HIDE):
             with self._lying(style):
                 interfaces.ask_for_own_word()
+        # A client can have the answers of a quorum, and close, before its request has reached the lying node.
+        for _ in range(ATTEMPTS):
+            if _calls_without_lie(_effects(self._controls)):
+                examine(Style.FALSIFY, all_reads)
         with interfaces.open() as client:
             made = [item.id for item in client.list_proposals() if item.target.startswith(_PREFIXES)]
         return Findings(self._violations, self._counts, made)
