@@ -115,6 +115,12 @@ def test_replay_with_dates_has_the_whole_period(replay: Any, tmp_path: Path, mon
     assert replay(policy, "--until", "2020-01-01")[1]["replayed"] == 0
 
 
+@pytest.mark.parametrize(("options", "expected"), [((), ExitCode.OK), (("--fail-on-change",), ExitCode.VERIFICATION)])
+def test_replay_of_nothing_cannot_show_that_nothing_changes(cluster, replay, options, expected):
+    code, document = replay(cluster.directory.with_name("voter.py"), "--until", "2020-01-01", *options)
+    assert (code, document["replayed"]) == (expected, 0)
+
+
 def test_replay_counts_archived_and_erased_proposals(
     cluster: Cluster, replay: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -108,7 +108,7 @@ def run_policy_test(
     until: Annotated[
         str | None, "With --from-cluster: end of the period. A date includes that whole day.", "TIME"
     ] = None,
-    fail_on_change: Annotated[bool, "With --from-cluster: fail if a past decision would change."] = False,
+    fail_on_change: Annotated[bool, "With --from-cluster: fail on a changed decision or an empty replay."] = False,
 ) -> CommandResult:
     """Run a policy's tests, or try the policy on past proposals.
 
@@ -123,8 +123,7 @@ def run_policy_test(
 
     Python functions run on the same copy that a node gets, and the command lists its files.
 
-    The command exits with code 7 if a test fails or --fail-on-change finds a change, and with code 8 if a file is
-    invalid.
+    The command exits with code 7 if a test or --fail-on-change fails, and with code 8 if a file is invalid.
 
     Examples:
         acp policy test policy.toml
@@ -281,12 +280,15 @@ def _with_decisions(
         "changed_decisions": map_texts([change._asdict() for change in changes], mask_text),
     }
     rows = ([mask_text(text) for text in change] for change in changes)
+    messages = [*report.messages, *past.describe(len(changes))]
+    if fail_on_change and not past.count:
+        messages.append("--fail-on-change fails, because there is no decision to compare. Choose a longer period.")
     return CommandResult(
         cast("dict[str, Any]", report.document) | document,
         *report.output,
         table("Decisions that would change", ("proposal", "action", "target", "was", "would be"), rows),
-        messages=[*report.messages, *past.describe(len(changes))],
-        code=ExitCode.VERIFICATION if changes and fail_on_change else report.code,
+        messages=messages,
+        code=ExitCode.VERIFICATION if fail_on_change and (changes or not past.count) else report.code,
     )
 
 
