@@ -24,3 +24,6 @@ SYS_KEYCTL: Final = {"x86_64": 250, "i686": 288, "armv7l": 311, "ppc64le": 271, 
 
 KEYCTL_JOIN_SESSION_KEYRING: Final = 1
 """The operation of keyctl(2) that, without a name, gives a process a new and empty session keyring."""
+
+CLONE_NEWNS: Final = 0x20000
+"""The flag of unshare(2) that gives a process its own copy of the mounts."""

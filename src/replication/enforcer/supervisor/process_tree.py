@@ -16,7 +16,9 @@ The keeper also adopts orphans (PR_SET_CHILD_SUBREAPER), so a process stays its 
 session or a move to another cgroup. The tree is empty exactly when the keeper has no children left. Processes that a
 service manager or container engine starts on the program's behalf are out of reach.
 
-After the program has started, this module reads and writes only /proc, the cgroup and a non-blocking pipe.
+A program of another user gets no descriptor but its standard streams, and never the supervisor's terminal (`terminal`).
+
+After the program has started, the keeper reads and writes only /proc, the cgroup and a non-blocking pipe.
 """
 
 from __future__ import annotations
@@ -37,8 +39,15 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
-from replication._util.host.linux import PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG
+from replication._util.host.linux import (
+    CLONE_NEWNS,
+    KEYCTL_JOIN_SESSION_KEYRING,
+    PR_SET_NO_NEW_PRIVS,
+    PR_SET_PDEATHSIG,
+    SYS_KEYCTL,
+)
 from replication.enforcer.supervisor.cgroup import Cgroup
+from replication.enforcer.supervisor.terminal import Terminal
 from replication.errors import CallerError
 
 TERMINATION_GRACE_SECONDS: Final = 2.0
@@ -57,7 +66,6 @@ STOP_SECONDS: Final = 1.0
 """The total time for which a suspension waits for parents to stop before their children. A program can use it up."""
 
 _PR_SET_CHILD_SUBREAPER: Final = 36
-_CLONE_NEWNS: Final = 0x20000
 _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
@@ -67,6 +75,9 @@ _ACTIVITY_FIELDS: Final = (b"State:", b"voluntary_ctxt_switches:", b"nonvoluntar
 
 _TO_GROUP: Final = 0x80
 """The flag on a signal number in the keeper's pipe that directs the signal to the program's process group."""
+
+_CTRL_C_TYPED: Final = 0
+"""The message in the keeper's pipe for a Ctrl-C that went to the program's own terminal. It is the null signal."""
 
 SENT_BY_KERNEL: Final = 0x80
 """The `si_code` of a signal from a terminal, which is meant for the whole foreground process group."""
@@ -122,6 +133,7 @@ class User:
 
     def become(self) -> None:
         """Change the calling process to this user permanently. Set-user-ID programs such as sudo then gain nothing."""
+        _libc.syscall(SYS_KEYCTL, KEYCTL_JOIN_SESSION_KEYRING, None)  # Root's session keyring can hold its secrets.
         os.setgroups(self.groups)
         os.setresgid(self.gid, self.gid, self.gid)
         os.setresuid(self.uid, self.uid, self.uid)
@@ -145,6 +157,7 @@ class ProcessTree:
         self._is_init = False
         """Whether this process is the init process of a PID namespace that contains only the tree."""
         self._out_of_reach: set[int] = set()
+        self._terminal: Terminal | None = None
         self.exit_code: int | None = None
         """The program's exit code as a shell reports it, or None while the program runs."""
 
@@ -156,6 +169,9 @@ class ProcessTree:
         Raises:
             OSError: The program cannot be started.
         """
+        if user and (streams := [stream for stream in (0, 1, 2) if os.isatty(stream)]):
+            self._terminal = Terminal(streams, user.uid)
+            self._own_pids = os.open("/proc/self/ns/pid", os.O_RDONLY)
         has_namespace = _unshare_pids()
         self._fork_keeper()
         self._is_init = has_namespace
@@ -180,6 +196,8 @@ class ProcessTree:
         def prepare() -> None:
             if self._cgroup:
                 self._cgroup.join()
+            if self._terminal:
+                self._terminal.attach()
             if user:
                 user.become()
             _libc.prctl(PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # A change of user would clear this setting.
@@ -187,22 +205,31 @@ class ProcessTree:
 
         try:
             self._program = subprocess.Popen(  # noqa: S603  # The caller chooses the command.
-                command, env=environment, close_fds=False, start_new_session=True, preexec_fn=prepare
+                command, env=environment, close_fds=user is not None, start_new_session=True, preexec_fn=prepare
             )
         except subprocess.SubprocessError as error:
             raise OSError(errno.EPERM, "cannot enter the cgroup or change the user") from error
         self._child = self._program.pid
 
     def _supervise(self) -> NoReturn:
+        if self._terminal:
+            _libc.setns(self._own_pids, _CLONE_NEWPID)  # Linux starts no thread while children get another namespace.
+            self._terminal.start(lambda: self._tell_keeper(_CTRL_C_TYPED))
         while self._reap() and self.exit_code is None:
             received = signal.sigwaitinfo(BLOCKED)
-            if received.si_signo in FORWARDED:
-                with suppress(BlockingIOError):
-                    flag = _TO_GROUP if received.si_code == SENT_BY_KERNEL else 0
-                    os.write(self._to_keeper, bytes([received.si_signo | flag]))
+            if self._terminal and received.si_signo == signal.SIGWINCH:
+                self._terminal.resize()  # The program's terminal then sends the signal.
+            elif received.si_signo in FORWARDED:
+                self._tell_keeper(received.si_signo | (_TO_GROUP if received.si_code == SENT_BY_KERNEL else 0))
             os.kill(self._child, signal.SIGCONT)  # Wake the keeper, even if another process has stopped it.
         self._kill()
+        if self._terminal:
+            self._terminal.stop()
         os._exit(self.exit_code or 0)
+
+    def _tell_keeper(self, message: int) -> None:
+        with suppress(BlockingIOError):
+            os.write(self._to_keeper, bytes([message]))
 
     def wait(self, seconds: float) -> bool:
         """Wait for up to `seconds`, forward any received signals, and return whether the program is still running."""
@@ -212,7 +239,7 @@ class ProcessTree:
                 self._kill()
             for message in signals:
                 number = message & ~_TO_GROUP
-                if self._is_suspended and number in TERMINATING:
+                if self._is_suspended and number in (*TERMINATING, _CTRL_C_TYPED):
                     number = signal.SIGKILL  # A stopped process cannot handle any other signal.
                 kill = os.killpg if message & _TO_GROUP else os.kill
                 with suppress(PermissionError, ProcessLookupError):
@@ -338,7 +365,7 @@ def _adopt_orphans() -> None:
 def _unshare_pids() -> bool:
     """Make the next forked child the init process of a new PID namespace, and return whether that is permitted."""
     return bool(
-        _libc.unshare(_CLONE_NEWNS) == 0
+        _libc.unshare(CLONE_NEWNS) == 0
         # Later mounts on the host stay visible here, but the new /proc must not propagate to the host.
         and _libc.mount(None, b"/", None, ctypes.c_ulong(_MS_REC_SLAVE), None) == 0
         # Test the mount first: the next step is irreversible, and programs need a /proc that matches their PIDs.

@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import queue
+import re
 import threading
 import time
 from collections.abc import Sequence
@@ -53,6 +54,12 @@ MAX_QUEUED_LOG_LINES: Final = 100
 
 LOG_FLUSH_SECONDS: Final = 2.0
 """The time for which the supervisor waits for its last log lines to be written before it exits."""
+
+_SESSION_VARIABLE: Final = re.compile(
+    r"(?:SUDO|DOAS|PKEXEC|XDG_SESSION)_.*|SSH_(?:AGENT_PID|AUTH_SOCK|CLIENT|CONNECTION|TTY)|GPG_(?:AGENT_INFO|TTY)"
+    r"|LISTEN_(?:FDS|FDNAMES|PID)|DBUS_SESSION_BUS_ADDRESS|KRB5CCNAME|MAIL|STY|TMUX|TMUX_PANE|XAUTHORITY|XDG_RUNTIME_DIR"
+)
+"""The variables that describe root's login or descriptors, which a program of another user does not get."""
 
 logger = logging.getLogger(__name__)
 
@@ -95,7 +102,8 @@ def supervise(
     cgroup = _create_cgroup(require_cgroup)
     if user is None:
         logger.warning("%s runs as the supervisor's user, so it can disable the supervisor. Use --user", agent)
-    environment = {**os.environ, **(user.environment if user else {}), "ACP_AGENT": agent}
+    inherited = {name: value for name, value in os.environ.items() if not (user and _SESSION_VARIABLE.fullmatch(name))}
+    environment = {**inherited, **(user.environment if user else {}), "ACP_AGENT": agent}
     tree = ProcessTree(cgroup)
     tree.start(command, environment, user)
     os._exit(_keep(tree, _GateReader(gate, result, checked_at), log, grace_seconds))
