@@ -20,8 +20,7 @@ from replication.admin.enrollment.ca import load_ca
 from replication.admin.errors import TokenExpiredError, TokenMalformedError, TokenMismatchError
 from replication.admin.hosts import host_services
 from replication.admin.issuer import administration, joining
-from replication.admin.issuer.directory import IssuerDirectory
-from replication.admin.issuer.joining import UNFINISHED_FILE, JoinOptions
+from replication.admin.issuer.joining import JoinOptions
 from replication.admin.issuer.tokens import Charter, Token
 from replication.cli.common import installed_host
 from replication.cli.common.main import ExitCode, main
@@ -226,16 +225,3 @@ def test_invite_warns_and_casts_no_vote_that_blocks_a_group(warnings: list[str],
     ) as mocks:
         assert (warnings or ["anna is in no group"])[0] in admin_invite._enroll(tmp_path, device)[1]
     assert mocks["vote"].called == (not warnings)
-
-
-@pytest.mark.parametrize(("holder", "may_replace"), [("", False), ("enforcer other", False), ("enforcer crew", True)])
-def test_join_by_name_takes_over_only_the_name_of_its_failed_attempt(
-    holder: str, may_replace: bool, tmp_path: Path
-) -> None:
-    issuer = ["--issuer-dir", str(tmp_path / "state" / "issuer"), "--ca-dir", str(tmp_path / "ca")]
-    assert main(["admin", "issuer", "create", "--address", "issuer:1", "--voter", "node-1", *issuer]) == ExitCode.OK
-    (host_services.SIDECAR.directory / UNFINISHED_FILE).write_text(holder)
-    installed_host.create_token(JoinOptions(Path()), "crew", ["crew"], None)
-    with IssuerDirectory(tmp_path / "state" / "issuer").registry() as registry:
-        record = registry.get("crew")
-    assert (record and record.grant and record.grant.may_replace) is may_replace

@@ -310,13 +310,16 @@ def draft_token(directory: IssuerDirectory, role: Role, name: str, agents: Seque
     return token
 
 
-def register_token(directory: IssuerDirectory, token: Token, *, may_replace: bool = False) -> None:
+def register_token(
+    directory: IssuerDirectory, token: Token, *, may_replace: bool = False, is_for_holder: bool = False
+) -> None:
     """Make a join token valid, and invalidate any earlier token for the same name.
 
-    If a host already has that name, the host keeps it until another host joins with the new token.
+    If a host already has that name, the host keeps it until another host joins with the new token. With
+    `is_for_holder`, the token for such a name works only with the key that already has the name.
 
     Raises:
-        IssuerError: The name has another role, or has a holder and `may_replace` is not set.
+        IssuerError: The name has another role, or has a holder and neither option applies.
     """
     founders = directory.settings().charter.founders
     with directory.registry(writes=True) as registry:
@@ -326,14 +329,17 @@ def register_token(directory: IssuerDirectory, token: Token, *, may_replace: boo
             raise IssuerError(f"The name {token.name} has the role {role.value}. Choose another name.")
         # The cluster knows the key of a voter or an executor from `acp init`, so a token cannot displace that key.
         is_held = record.request or record.workload or (record.is_offline and role not in SIGNING_ROLES)
-        if is_held and not may_replace:
+        key = holder_key(record.request) if is_for_holder and record.request else ""
+        if is_held and not (may_replace or key):
             raise IssuerError(
                 f"The name {token.name} is in use. Choose another name. To give this name to the next host that "
                 f"joins, run: {token_command(role, token.name, token.agents)} --replace"
             )
-        if directory.genesis() is None:  # The genesis file must not get a key that the operator is replacing.
+        if directory.genesis() is None and not key:  # The genesis file must not get a key that is being replaced.
             record = NameRecord(token.name, token.role)
-        grant = TokenRecord(token.lookup_key, token.digest, token.expires_ms, token.agents, may_replace)
+        grant = TokenRecord(
+            token.lookup_key, token.digest, token.expires_ms, token.agents, may_replace, readmitted_key=key
+        )
         registry.put(replace(record, grant=grant))
 
 

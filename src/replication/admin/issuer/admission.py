@@ -340,7 +340,8 @@ def _look_up(registry: Registry, token: Token) -> tuple[NameRecord, TokenRecord]
 
 def _require_usable(record: NameRecord, grant: TokenRecord, request: JoinRequest) -> None:
     """Raise `TokenUsedError` if a token is bound to another key than the request's, and that key is not readmitted."""
-    if not grant.is_used or (record.request is not None and _has_same_key(record.request, request)):
+    is_bound = grant.is_used or grant.readmitted_key
+    if not is_bound or (record.request is not None and _has_same_key(record.request, request)):
         return
     if holder_key(request) != grant.readmitted_key:
         raise TokenUsedError(f"The token for {record.name} was already used with another key.")

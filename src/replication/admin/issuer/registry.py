@@ -37,7 +37,7 @@ class TokenRecord(CanonicalStruct, frozen=True):
         may_replace: Whether the token may displace the key that the name already has.
         is_used: Whether a host has joined with the token, which then works only with that host's key.
         readmitted_key: The digest of a new key that may use the token again, because the holder has lost its key, or an
-            empty string.
+            empty string. An unused token that has such a digest works only with that key.
     """
 
     lookup_key: Digest

@@ -138,7 +138,8 @@ def create_token(options: JoinOptions, name: str, agents: Sequence[str], choice:
             raise CallerError("--name works only on the issuer's host. Omit it, and paste a token from that host.")
         token = administration.draft_token(directory, role, name, agents, OWN_TOKEN_MS)
         if options.rejoins or not has_joined:  # A repeated join only compares the token with its directory.
-            administration.register_token(directory, token, may_replace=has_joined or is_retry)
+            # A compromised service can claim any name, so it has to prove the claim with the holder's key.
+            administration.register_token(directory, token, is_for_holder=has_joined or is_retry)
         return token.text
 
     return run_as(ISSUER.user, create, str)

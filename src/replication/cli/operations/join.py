@@ -22,6 +22,7 @@ from replication._util.shell import shell_quote
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.pins import parse_pins
 from replication.admin.enrollment.provision import parse_policy
+from replication.admin.errors import IssuerError, TokenUsedError
 from replication.admin.issuer import joining
 from replication.admin.issuer.joining import JoinOptions, JoinResult
 from replication.admin.issuer.messages import member_named
@@ -178,7 +179,13 @@ def join(
 
 def _join_with_own_token(options: JoinOptions) -> CommandResult:
     """Join without the warning about an unused token, because the operator has supplied none."""
-    return join_result(options, replace(run_join(options), has_unused_token=False), "")
+    try:
+        return join_result(options, replace(run_join(options), has_unused_token=False), "")
+    except TokenUsedError:  # Its advice, to readmit the key, would hand over the name.
+        raise IssuerError(
+            f"The name is in use with another key than the one in {options.directory}, which claims that name. The "
+            "service may be compromised. Delete that directory, and join under another name."
+        ) from None
 
 
 def run_join(options: JoinOptions) -> JoinResult:
