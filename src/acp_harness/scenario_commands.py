@@ -44,6 +44,7 @@ from acp_harness.faults.runner import (
 )
 from acp_harness.faults.scenario import FAULT_KINDS, find_scenario, load_scenarios, scenario_directory, with_nodes
 from acp_harness.lifetime import attaching_children
+from replication._util.paths import read_bytes, remove_file, require_exclusive
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, spinner, styled, table
 from replication.cli.common.signals import until_stopped
@@ -226,8 +227,8 @@ def run(
 def _remove_report(junit: Path | None) -> None:
     """Remove an earlier JUnit file, which a CI service would publish if this command ended without a result."""
     with suppress(OSError, ElementTree.ParseError):
-        if junit is not None and junit.is_file() and ElementTree.parse(junit).getroot().tag == "testsuites":  # noqa: S314
-            junit.unlink()
+        if junit is not None and junit.is_file() and ElementTree.XML(read_bytes(junit)).tag == "testsuites":
+            remove_file(junit)
 
 
 def _earlier_inputs(output_dir: Path, target: Path) -> Supplied:
@@ -325,6 +326,8 @@ def _run_plans(
     run_dirs = [
         base if len(plans) == 1 else base / f"{number:02d}-{plan.scenario.name}" for number, plan in enumerate(plans, 1)
     ]
+    for run_dir in run_dirs:
+        require_exclusive(run_dir)
     finished = [resume and _has_finished(plan, run_dir) for plan, run_dir in zip(plans, run_dirs, strict=True)]
     results: list[RunResult] = []
     views: list[RunView] = []

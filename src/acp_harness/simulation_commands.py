@@ -23,6 +23,8 @@ from acp_harness.simulation.scenario import draw
 from acp_harness.simulation.strategies import matching, run_strategies
 from acp_harness.simulation.twins import run_all
 from acp_harness.simulation.world import run
+from replication._util.files import write_file
+from replication._util.paths import read_bytes, remove_file
 from replication.cli.audit.verify import join_chunks
 from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note, pairs, table
@@ -296,9 +298,9 @@ def fuzz(
             note(f"  to reproduce: acp-harness fuzz --target {failure.target} --replay {failure.save(output_dir)}")
         total.add(part)
         if resume is not None:
-            resume.write_text(f"{next_seed}\n", encoding="ascii")
+            write_file(resume, f"{next_seed}\n".encode())
     if resume is not None and not total.failures:
-        resume.unlink(missing_ok=True)
+        remove_file(resume)
     rows = [(name, TARGETS[name].description, count, total.seen[name]) for name, count in sorted(total.runs.items())]
     code = ExitCode.VERIFICATION if total.failures else ExitCode.OK
     return _summarize(total, began, "Decoders", ("target", "input", ">executions", ">accepted"), rows, code)
@@ -306,7 +308,7 @@ def fuzz(
 
 def _first_seed(file: Path | None, seed: int, end: int) -> int:
     """Return the seed in the checkpoint file, or `seed` if there is no checkpoint within the requested range."""
-    text = file.read_text(encoding="utf-8").strip() if file is not None and file.exists() else ""
+    text = read_bytes(file).decode().strip() if file is not None and file.exists() else ""
     if not text.isascii() or not text.isdigit() or not seed <= int(text) < end:
         return seed
     note(f"resuming from seed {text}")

@@ -11,6 +11,7 @@ from xml.etree import ElementTree
 
 from acp_harness.faults.outcome import CheckResult, RunResult, Status, ineffective_faults
 from replication._util.files import write_file
+from replication._util.paths import make_directory
 
 _NOT_XML: Final = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 """The characters that XML 1.0 forbids, even as references."""
@@ -30,7 +31,7 @@ def write_junit(path: Path, results: Sequence[RunResult]) -> None:
     ElementTree.indent(root)
     text = _NOT_XML.sub(lambda match: ascii(match[0])[1:-1], ElementTree.tostring(root, encoding="unicode"))
     with suppress(OSError):  # `write_file` reports it.
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(path.parent, parents=True)
     write_file(path, f'<?xml version="1.0" encoding="UTF-8"?>\n{text}\n'.encode())
 
 

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from acp_harness.faults.scenario import FaultLog, FaultScenario
 from replication._util import files
+from replication._util.paths import read_bytes
 from replication.errors import OperatorError
 
 T = TypeVar("T", bound=Struct)
@@ -175,7 +176,7 @@ def write_file(path: Path, value: Struct) -> None:
 def read_file(path: Path, kind: type[T], description: str) -> T:
     """Read a JSON file from a run directory, raising OperatorError if it is missing or is not a valid `description`."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=kind)
+        return msgspec.json.decode(read_bytes(path), type=kind)
     except OSError as error:
         raise OperatorError(
             f"Cannot read the {description} {path}: {error.strerror}. Specify the directory of a finished run."
@@ -197,7 +198,7 @@ def write_lines(path: Path, items: Iterable[Struct]) -> None:
 def read_lines(path: Path, kind: type[T]) -> list[T]:
     """Read a file of JSON lines. A missing file gives an empty list, and an invalid file raises OperatorError."""
     try:
-        lines = path.read_bytes().splitlines() if path.exists() else []
+        lines = read_bytes(path).splitlines() if path.exists() else []
         return [msgspec.json.decode(line, type=kind) for line in lines]
     except (OSError, msgspec.DecodeError) as error:
         raise OperatorError(f"Cannot read the run data in {path}: {error}") from error

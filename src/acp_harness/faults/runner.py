@@ -71,6 +71,7 @@ from acp_harness.faults.testbed.namespaces import namespaces_unavailable_reason,
 from acp_harness.faults.testbed.volumes import volumes_unavailable_reason
 from acp_harness.faults.workload import decision_times
 from replication import __version__
+from replication._util.paths import claim_directory
 from replication.errors import OperatorError
 
 RUN_FILE: Final = "run.json"
@@ -88,7 +89,7 @@ def plan_run(
 
 def write_plan(plan: RunPlan, directory: Path, source: Path = Path()) -> None:
     """Create the run directory, and write the plan and its files from the directory `source` into it."""
-    directory.mkdir(parents=True, exist_ok=True)
+    claim_directory(directory, parents=True)
     write_file(directory / RUN_FILE, plan)
     copy_inputs(plan, source, directory)
 

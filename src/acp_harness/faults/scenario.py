@@ -57,6 +57,7 @@ from acp_harness.faults.settings import (
 )
 from acp_harness.faults.testbed.cluster import voting_rules
 from agent_consensus.errors import did_you_mean
+from replication._util.paths import read_bytes
 from replication._util.toml import TomlError, parse_toml
 from replication.errors import OperatorError
 from replication.node.setup.config import TIMING_RANGES
@@ -261,7 +262,7 @@ def _problems_of(fault: Fault, cluster: ClusterSettings) -> Iterator[str]:
 def read_scenario(path: Path) -> FaultScenario:
     """Read and validate a scenario file, raising ScenarioError if it is unreadable or invalid."""
     try:
-        raw = path.read_bytes()
+        raw = read_bytes(path)
         if len(raw) > MAX_BYTES:
             raise ScenarioError(f"{path} is larger than {MAX_BYTES} bytes, the limit for a scenario file")
         return parse_scenario(raw.decode("utf-8"), str(path))

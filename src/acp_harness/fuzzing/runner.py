@@ -19,6 +19,8 @@ from typing import Final
 from acp_harness.fuzzing.targets import TARGETS, Target, generate_input
 from acp_harness.simulation.runner import RunsSummary, spread
 from acp_harness.simulation.signatures import fast_signatures
+from replication._util.files import write_file
+from replication._util.paths import make_directory
 
 MAX_SECONDS: Final = 2.0
 """The CPU time limit for one input. The slowest valid input, a long audit log export, takes tens of milliseconds."""
@@ -44,9 +46,9 @@ class FailingInput:
 
     def save(self, directory: Path) -> Path:
         """Write the input to a file in `directory`, and return the file's path."""
-        directory.mkdir(parents=True, exist_ok=True)
+        make_directory(directory, parents=True)
         path = directory / f"{self.target}-{self.seed}.input"
-        path.write_bytes(self.text)
+        write_file(path, self.text)
         return path
 
 

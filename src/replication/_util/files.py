@@ -5,9 +5,7 @@ Passphrase encryption protects secrets that leave the host.
 The permission checks inspect the mode bits, not the access rights of this process. A node that runs as root can read
 any file, but must still refuse to start with a key that other users could have copied.
 
-A read-only mount alone exempts nothing, because other users may reach the same files through a writable mount, as they
-do under systemd's `ProtectSystem`. `_is_kubernetes_volume` and `_is_host_file` recognize the mounts of containers.
-The exemptions that would be unsafe on a host apply only with `ACP_CONTAINER=1`, which the container image sets.
+All readers and writers open their paths through `paths`, so they follow no link of another user.
 """
 
 from __future__ import annotations
@@ -15,12 +13,10 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
-import grp
 import os
-import pwd
 import secrets
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -30,6 +26,16 @@ from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
 from replication._util.errors import KeyFileError
 from replication._util.host.descriptors import DIRECTORY, opened
+from replication._util.ownership import (
+    GROUP_AND_OTHER,
+    is_host_file,
+    is_provided_by_root,
+    is_read_only,
+    is_shared,
+    is_writable_by_others,
+    owners,
+)
+from replication._util.paths import Place, locate, open_descriptor, open_file, read_bytes
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError
 
@@ -42,12 +48,8 @@ MIN_PASSPHRASE_LENGTH: Final = 12
 _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
 
-_MAX_PATH_STEPS: Final = 4096
-
 _PRIVATE_MODE: Final = 0o600
-_GROUP_AND_OTHER: Final = stat.S_IRWXG | stat.S_IRWXO
 _OTHERS_ENTER: Final = stat.S_IXGRP | stat.S_IXOTH
-_OTHERS_WRITE: Final = stat.S_IWGRP | stat.S_IWOTH
 
 
 def read_file(
@@ -60,7 +62,7 @@ def read_file(
             if the file is unreadable.
     """
     try:
-        with Path(path).open("rb") as file:
+        with open_file(path) as file:
             data = file.read(limit + 1)
     except OSError as error:
         hint = hint or "Check the path and the owner."
@@ -80,33 +82,37 @@ def atomic_write(
     `private`, the file gets mode 0600.
 
     Raises:
-        OperatorError: The directory is missing, full or not writable. The error has the class `error_class`.
+        OperatorError: The directory is missing, full or not writable, or another user has planted a link. The error has
+            the class `error_class`.
     """
     target = Path(path)
-    temporary = target.with_name(f".{target.name}.{secrets.token_hex(8)}.tmp")
     mode = _PRIVATE_MODE if private else 0o666  # The umask restricts this further.
     try:
-        if target.exists() and (not target.is_file() or target.parent == Path("/dev")):
+        with locate(target) as end:
+            is_stream = end.status and (not stat.S_ISREG(end.status.st_mode) or target.parent == Path("/dev"))
+        if is_stream:
             # O_NONBLOCK makes a pipe without a reader fail instead of hanging.
-            descriptor = os.open(target, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_CLOEXEC)
+            descriptor = open_descriptor(target, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_CLOEXEC)
             os.set_blocking(descriptor, True)
             with os.fdopen(descriptor, "wb") as file:
                 yield file
             return
-        try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-            with os.fdopen(descriptor, "wb") as file:
-                if private:
-                    os.fchmod(file.fileno(), mode)  # Restore the bits that the umask removed.
-                yield file
-                file.flush()
-                os.fsync(file.fileno())
-            temporary.replace(target)
-        except BaseException:
-            with contextlib.suppress(OSError):
-                temporary.unlink()
-            raise
-        sync_directory(target.parent)
+        temporary = f".{target.name}.{secrets.token_hex(8)}.tmp"
+        with opened(target.parent, DIRECTORY) as directory:
+            try:
+                flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+                with os.fdopen(os.open(temporary, flags, mode, dir_fd=directory), "wb") as file:
+                    if private:
+                        os.fchmod(file.fileno(), mode)  # Restore the bits that the umask removed.
+                    yield file
+                    file.flush()
+                    os.fsync(file.fileno())
+                os.replace(temporary, target.name, src_dir_fd=directory, dst_dir_fd=directory)
+            except BaseException:
+                with contextlib.suppress(OSError):
+                    os.unlink(temporary, dir_fd=directory)
+                raise
+            os.fsync(directory)
     except OSError as error:
         raise error_class(
             f"{target} could not be written: {error.strerror}. Check the directory and its free space."
@@ -115,7 +121,7 @@ def atomic_write(
 
 def read_if_present(path: Path) -> bytes | None:
     """Return the content of a regular file, or None if there is no such file."""
-    return path.read_bytes() if path.is_file() else None
+    return read_bytes(path) if path.is_file() else None
 
 
 def write_file(path: str | os.PathLike[str], data: bytes, error_class: type[OperatorError] = OperatorError) -> None:
@@ -178,10 +184,10 @@ def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
     Set `is_unreachable` if other users cannot reach the path, to skip the check of the write permissions.
     """
     status = path.stat()
-    if _is_host_file(path, status):
+    if is_host_file(path, status):
         return
     _require_owner(path, status)
-    if not is_unreachable and _is_writable_by_others(path, status):
+    if not is_unreachable and is_writable_by_others(path, status):
         raise KeyFileError(
             f"{path} can be changed by other users, who could use it to take control of this process. Check "
             f"that its contents are unmodified, then run: chmod go-w {shell_quote(path)}" + _mount_hint(path, "0444")
@@ -202,151 +208,33 @@ def require_safe_parents(path: Path) -> None:
 
 def _require_safe_steps(path: Path) -> Path:
     """Check each step on the way to `path`, and return the path at which the steps end."""
-    *parents, target = resolve_steps(path)
-    for part in parents:
-        status = part.lstat()
-        if _is_host_file(part, status):
-            continue
-        if status.st_uid not in _owners():
-            problem = "belongs to another user"
-            remedy = "Use a directory that you own."
-        elif stat.S_ISDIR(status.st_mode) and _is_shared(part, status):
-            problem = "can be written by other users"
-            remedy = f"Run: chmod go-w {shell_quote(part)}"
-        else:
-            continue
-        raise KeyFileError(f"{part} {problem}, who could replace {path}. {remedy}")
-    return target
 
-
-def resolve_steps(path: Path) -> Iterator[Path]:
-    """Yield each directory and symbolic link that is visited while resolving `path`, from the root to the target."""
-    current = Path("/")
-    remaining = [*reversed(path.absolute().parts)]
-    for _ in range(_MAX_PATH_STEPS):  # Links can form a loop.
-        if not remaining:
+    def check(step: Place) -> None:
+        part, status = Path(step.path), step.status
+        if status is None:  # The walk must end here, because another user may be about to create the step.
+            raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
+        if is_host_file(part, status):
             return
-        current = current.parent if remaining[-1] == ".." else current / remaining[-1]
-        remaining.pop()
-        yield current
-        if current.is_symlink():
-            remaining += reversed(current.readlink().parts)
-            current = current.parent
+        if status.st_uid not in owners():
+            raise KeyFileError(
+                f"{part} belongs to another user, who could replace {path}. Use a directory that you own."
+            )
+        if stat.S_ISDIR(status.st_mode) and is_shared(part, status):
+            raise KeyFileError(
+                f"{part} can be written by other users, who could replace {path}. Run: chmod go-w {shell_quote(part)}"
+            )
 
-
-def _is_shared(directory: Path, status: os.stat_result) -> bool:
-    """Return whether other users can replace the entries of a directory.
-
-    Sticky directories such as /tmp are safe. Mount points in a container are exempt, because Kubernetes makes a
-    container's private volumes world-writable.
-    """
-    if status.st_mode & stat.S_ISVTX or (is_container() and directory.is_mount()):
-        return False
-    return _is_writable_by_others(directory, status) and not _is_kubernetes_volume(directory)
-
-
-def _is_writable_by_others(path: Path, status: os.stat_result) -> bool:
-    """Return whether the permissions let another user write. The user's private group has no other user."""
-    write_bits = status.st_mode & _OTHERS_WRITE
-    if write_bits != stat.S_IWGRP:
-        return bool(write_bits)
-    return not _is_own_group(status.st_gid) or _has_acl(path)
-
-
-def _has_acl(path: Path) -> bool:
-    """Return whether a file has an access control list. Its group bits then also cover the users in that list."""
-    try:
-        return "system.posix_acl_access" in os.listxattr(path)
-    except OSError as error:
-        return error.errno != errno.ENOTSUP
-
-
-def is_container() -> bool:
-    """Return whether this process runs in a container whose image says so."""
-    return os.environ.get("ACP_CONTAINER") == "1"
-
-
-def _is_read_only(path: Path) -> bool:
-    return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
-
-
-def _is_kubernetes_volume(directory: Path) -> bool:
-    """Return whether a directory is a ConfigMap or Secret volume, which has mode 0777 but is mounted read-only.
-
-    The kubelet creates the link `..data`. No other user can create a link that belongs to root.
-    """
-    link = directory / "..data"
-    return link.is_symlink() and link.lstat().st_uid == 0 and _is_read_only(directory)
-
-
-def _is_host_file(path: Path, status: os.stat_result) -> bool:
-    """Return whether `path` was mounted read-only into a container, and only a user of the host can change it.
-
-    The container has no user with the owner's ID, and no group that may write.
-    """
-    if not is_container() or status.st_uid in _owners() or status.st_dev == Path("/").stat().st_dev:
-        return False
-    is_link = stat.S_ISLNK(status.st_mode)
-    write_bits = 0 if is_link else status.st_mode & _OTHERS_WRITE
-    if write_bits & stat.S_IWOTH or (write_bits and _is_known(grp.getgrgid, status.st_gid)):
-        return False
-    return not _is_known(pwd.getpwuid, status.st_uid) and _is_read_only(path.parent if is_link else path)
-
-
-def _is_known(look_up: Callable[[int], object], number: int) -> bool:
-    try:
-        look_up(number)
-    except KeyError:
-        return False
-    return True
+    with locate(path.absolute(), visit=check) as place:
+        return Path(place.path)
 
 
 def _mount_hint(path: Path, mode: str) -> str:
     """Return the alternative to chmod for a file on a read-only mount."""
-    return f" (for a Kubernetes volume, set fsGroup and defaultMode: {mode})" if _is_read_only(path) else ""
-
-
-def _is_own_group(gid: int) -> bool:
-    """Return whether `gid` is the private group of this process's user, to which many systems give write access.
-
-    A directory service such as LDAP may list no members of a shared group, so the group must also have the user's name.
-    A container has no such service, and its user may have no name.
-    """
-    if gid != os.getegid() or _has_other_members(gid):
-        return False
-    if is_container():
-        return True
-    try:
-        group, name = grp.getgrgid(gid), pwd.getpwuid(os.geteuid()).pw_name
-    except KeyError:
-        return False
-    return group.gr_name == name and set(group.gr_mem) <= {name}
-
-
-def _has_other_members(gid: int) -> bool:
-    members = next((group.gr_mem for group in grp.getgrall() if group.gr_gid == gid), [])
-    others = (user for user in pwd.getpwall() if user.pw_uid not in _owners())
-    return any(user.pw_gid == gid or user.pw_name in members for user in others)
-
-
-def _is_provided_by_root(path: Path, status: os.stat_result) -> bool:
-    """Return whether root shares a secret with this user alone, through the read permission of the file's group.
-
-    PostgreSQL accepts such keys too. Kubernetes creates them for `fsGroup`, which can be a supplementary group, and
-    systemd for `LoadCredential`, with the group root.
-    """
-    if status.st_uid != 0 or status.st_mode & _GROUP_AND_OTHER != stat.S_IRGRP or os.geteuid() == 0:
-        return False
-    groups = (os.getegid(), 0, *os.getgroups()) if _is_read_only(path) else (os.getegid(),)
-    return status.st_gid in groups and not _has_other_members(status.st_gid)
-
-
-def _owners() -> tuple[int, int]:
-    return 0, os.geteuid()
+    return f" (for a Kubernetes volume, set fsGroup and defaultMode: {mode})" if is_read_only(path) else ""
 
 
 def _require_owner(path: str | os.PathLike[str], status: os.stat_result) -> None:
-    if status.st_uid not in _owners():
+    if status.st_uid not in owners():
         raise KeyFileError(
             f"{path} belongs to another user (uid {status.st_uid}), who could change it at any time. Run this "
             f"command as that user, or check the contents and run: chown {os.geteuid()} {shell_quote(path)}"
@@ -364,7 +252,7 @@ def read_private(path: str | os.PathLike[str]) -> bytes:
     """
     try:
         # O_NONBLOCK keeps a node from hanging at startup if the path is a named pipe.
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
+        descriptor = open_descriptor(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         with os.fdopen(descriptor, "rb") as file:
             _require_private(path, os.fstat(file.fileno()))
             data = file.read(MAX_PEM_BYTES + 1)
@@ -416,7 +304,7 @@ def _require_private(path: str | os.PathLike[str], status: os.stat_result) -> No
     if not stat.S_ISREG(status.st_mode):
         raise KeyFileError(f"{path} is not a regular file. Give the path of the key file itself.")
     _require_owner(path, status)
-    if status.st_mode & _GROUP_AND_OTHER and not _is_provided_by_root(Path(path), status):
+    if status.st_mode & GROUP_AND_OTHER and not is_provided_by_root(Path(path), status):
         mode = stat.S_IMODE(status.st_mode)
         raise KeyFileError(
             f"{path} has mode {mode:04o}, so other users could read or change this secret. If it may have "

@@ -29,6 +29,7 @@ from replication._util.errors import ListenError
 from replication._util.host.descriptors import opened
 from replication._util.host.linux import O_PATH
 from replication._util.logs import LimitedLog, describe
+from replication._util.paths import require_exclusive
 from replication._util.ratelimit import RateLimiter
 
 MAX_CONNECTIONS: Final = 2048
@@ -121,6 +122,7 @@ def listening(address: str, setting: str, mode: int = 0o666) -> Iterator[socket.
     path = Path(unix_socket_path(address))
     with socket.socket(socket.AF_UNIX) as listener:
         try:
+            require_exclusive(path.parent)
             _remove_stale_socket(path)
             with _socket_address(path) as short_path:
                 listener.bind(short_path)

@@ -24,6 +24,7 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Final, TextIO
 
+from replication._util.paths import open_file
 from replication._util.ratelimit import RateLimiter
 
 CALL_ID: Final[ContextVar[str]] = ContextVar("call_id", default="")
@@ -135,9 +136,9 @@ def rotate(file: Path, max_bytes: int) -> None:
     """
     with suppress(OSError):
         if (excess := file.stat().st_size - max_bytes) > 0:
-            with suppress(OSError), file.open("rb") as source, Path(f"{file}.1").open("wb") as previous:
+            with suppress(OSError), open_file(file) as source, open_file(f"{file}.1", "wb") as previous:
                 os.sendfile(previous.fileno(), source.fileno(), excess, max_bytes)
-            os.truncate(file, 0)
+            open_file(file, "wb").close()
 
 
 def set_log_level(level: str) -> None:

@@ -8,13 +8,14 @@ so neither a concurrent renewal nor a crash leaves it with a mismatched pair.
 from __future__ import annotations
 
 import contextlib
+import os
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from replication._util.errors import KeyFileError
-from replication._util.files import MAX_PEM_BYTES, read_file, read_private, sync_directory, write_file
-from replication._util.host.descriptors import file_version
+from replication._util.files import MAX_PEM_BYTES, read_file, read_private, write_file
+from replication._util.host.descriptors import DIRECTORY, file_version, opened
 from replication.errors import OperatorError
 from replication.protocol.crypto.pki import require_key_pair
 from replication.protocol.crypto.roles import Role
@@ -95,8 +96,9 @@ def finish_installation(paths: CredentialPaths) -> None:
         return
     if _is_pair(read_file(paths.certificate, MAX_PEM_BYTES), read_private(paths.next_key)):
         try:
-            paths.next_key.replace(paths.tls_key)
-            sync_directory(paths.tls_key.parent)
+            with opened(paths.tls_key.parent, DIRECTORY) as directory:
+                os.replace(paths.next_key.name, paths.tls_key.name, src_dir_fd=directory, dst_dir_fd=directory)
+                os.fsync(directory)
         except OSError as error:
             raise KeyFileError(f"{paths.tls_key} could not be replaced: {error.strerror}.") from error
 

@@ -24,6 +24,7 @@ from typing import Final
 
 from replication._util.codec import normalize_text_file
 from replication._util.limits import MAX_LINE_BYTES
+from replication._util.paths import open_file, real_path
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
 from replication.protocol.errors import OutgrownError
@@ -47,7 +48,7 @@ def read_lines(path: Path) -> Iterator[bytes]:
     Raises:
         VerificationError: The compressed data is damaged.
     """
-    with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
+    with nullcontext(sys.stdin.buffer) if str(path) == "-" else open_file(path) as file:
         is_compressed = isinstance(file, BufferedReader) and file.peek(2).startswith(_GZIP_MAGIC)
         stream = gzip.GzipFile(fileobj=file) if is_compressed else file
         try:
@@ -90,7 +91,7 @@ def archives_in(directories: Iterable[Path], genesis: Genesis, warn: Callable[[s
     archives = set[Archive]()
     for place in places:
         try:
-            archives.update(list_archives(place.resolve()))
+            archives.update(list_archives(real_path(place)))
         except OSError as error:
             warn(f"Cannot look for archives in {place}: {error.strerror}. Run the command as its owner.")
     return sorted(archives)
@@ -144,7 +145,7 @@ def expand(paths: Sequence[Path], genesis: Genesis, warn: Callable[[str], None])
         elif path.is_file():
             with naming(path):
                 header = read(next(read_lines(path), b""), Export, "the file is not an archive or an export: ")
-            archives.add(Archive(header.checkpoint + 1 if header.checkpoint else 0, header.height, "", path.resolve()))
+            archives.add(Archive(header.checkpoint + 1 if header.checkpoint else 0, header.height, "", real_path(path)))
         else:  # A pipe can be read only once, so it is taken to have the newest blocks.
             archives.add(Archive(sys.maxsize, sys.maxsize, "", path))
     return sorted(archives)

@@ -22,6 +22,7 @@ import markupsafe
 from agent_consensus.formats.escape import concat, printable
 from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
+from replication._util.paths import make_directory
 from replication.consensus.holds import RELEASE, STATUS_ACTIONS
 from replication.ui.text.calls import ProposedCall, render_agent, render_caller, render_restriction
 from replication.ui.text.holds import release_scope
@@ -112,7 +113,7 @@ def document(title: str, body: Iterable[Markup], extra_style: str = "") -> str:
 def save(path: Path, page: str) -> None:
     """Write a page to a file and create its directory if needed. Raise `OperatorError` if the write fails."""
     with suppress(OSError):  # `write_file` reports the problem.
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_directory(path.parent, parents=True)
     write_file(path, page.encode())
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import pwd
-import stat
 import subprocess
 import sys
 from collections.abc import Callable
@@ -174,30 +173,13 @@ def test_root_replaces_a_link_that_appears_at_the_destination(tmp_path: Path, mo
 def test_root_leaves_a_path_that_others_can_redirect_to_the_service(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_left: bool
 ) -> None:
+    monkeypatch.setenv("SUDO_UID", str(os.geteuid()))
+    monkeypatch.setenv("SUDO_GID", str(os.getegid()))
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
     tmp_path.chmod(mode)
     (file := tmp_path / "file").touch()
     assert continue_as(monkeypatch, lambda file: file.write_text("in place"), file=file) == 0
     assert bool(file.read_text()) == is_left
-
-
-@pytest.mark.parametrize(
-    ("owner", "group", "mode", "expected"),
-    [
-        (0, 0, 0o775, False),
-        (1000, 1000, 0o775, False),
-        (1001, 1001, 0o700, True),
-        (0, 1001, 0o770, True),
-        (0, 1001, 0o750, False),
-        (1000, 1000, 0o707, True),
-    ],
-)
-def test_directory_is_trusted_only_if_root_or_the_caller_of_sudo_controls_it(
-    monkeypatch: pytest.MonkeyPatch, owner: int, group: int, mode: int, expected: bool
-) -> None:
-    monkeypatch.setenv("SUDO_UID", "1000")
-    monkeypatch.setenv("SUDO_GID", "1000")
-    status = os.stat_result((stat.S_IFDIR | mode, 0, 0, 1, owner, group, 0, 0, 0, 0))
-    assert service_user._others_can_change(status) == expected
 
 
 @pytest.mark.parametrize(

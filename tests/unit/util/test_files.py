@@ -74,19 +74,19 @@ def test_write_private_syncs_file_then_renames_then_syncs_directory(
 ) -> None:
     events = []
     real_fsync = os.fsync
-    real_replace = Path.replace
+    real_replace = os.replace
 
     def fsync(descriptor: int) -> None:
         events.append("directory" if stat.S_ISDIR(os.fstat(descriptor).st_mode) else "file")
         real_fsync(descriptor)
 
-    def replace(source: Path, target: Path) -> Path:
-        assert source.read_bytes() == b"data"
+    def replace(source: str, target: str, **directories: int) -> None:
+        assert (tmp_path / source).read_bytes() == b"data"
         events.append("rename")
-        return real_replace(source, target)
+        real_replace(source, target, **directories)
 
     monkeypatch.setattr(os, "fsync", fsync)
-    monkeypatch.setattr(Path, "replace", replace)
+    monkeypatch.setattr(os, "replace", replace)
     write_private(tmp_path / "secret", b"data")
     assert events == ["file", "rename", "directory"]
 

@@ -20,6 +20,7 @@ from acp_harness.faults.outcome import Supplied
 from acp_harness.faults.testbed.cluster import OTHER_NODES
 from replication._util.files import read_file
 from replication._util.limits import MAX_GENESIS_BYTES
+from replication._util.paths import open_descriptor, open_file
 from replication.admin.local.copied_files import CopiedFiles
 from replication.admin.local.evaluated_voters import policy_voters
 from replication.errors import CallerError, OperatorError
@@ -127,7 +128,7 @@ class InputCopier:
             for file in files:
                 copy = target / file.relative_to(base)
                 copy.parent.mkdir(parents=True, exist_ok=True)
-                with file.open("rb") as reader, copy.open("wb") as writer:
+                with open_file(file) as reader, copy.open("wb") as writer:
                     shutil.copyfileobj(reader, writer)
             if files:
                 names.append(self._name(target / path.relative_to(base)))
@@ -152,7 +153,8 @@ def copy_inputs(supplied: Supplied, source: Path, target: Path) -> None:
                 "the edit with acp-harness run."
             )
         (target / name).parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-        shutil.copyfile(source / name, target / name)
+        with open_file(source / name) as reader, open_file(target / name, "wb") as writer:
+            shutil.copyfileobj(reader, writer)
 
 
 def _distinct(paths: Sequence[Path]) -> list[Path]:
@@ -160,5 +162,5 @@ def _distinct(paths: Sequence[Path]) -> list[Path]:
 
 
 def _digest(file: Path) -> str:
-    with file.open("rb") as reader:
+    with open(file, "rb", opener=open_descriptor) as reader:
         return hashlib.file_digest(reader, "sha256").hexdigest()

@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from replication._util.paths import open_descriptor
+
 DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
 """The flags that open a directory."""
 
@@ -19,7 +21,7 @@ DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
 @contextmanager
 def opened(path: Path, flags: int) -> Iterator[int]:
     """Yield a file descriptor, and close it afterward. Other programs do not inherit it."""
-    descriptor = os.open(path, flags)
+    descriptor = open_descriptor(path, flags)
     try:
         yield descriptor
     finally:

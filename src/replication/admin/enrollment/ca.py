@@ -33,6 +33,7 @@ from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import decode_pretty
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, read_private, write_file, write_private
+from replication._util.paths import make_directory, open_descriptor, open_file
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.join_request import Invitation
 from replication.admin.errors import EnrollmentError
@@ -138,7 +139,7 @@ class CertificateAuthority:
         """Yield each valid line in the log of issued TLS certificates, which grows with every renewal."""
         malformed = 0
         try:
-            with self._issued_log.open(encoding="utf-8-sig", errors="replace") as stream:
+            with open(self._issued_log, encoding="utf-8-sig", errors="replace", opener=open_descriptor) as stream:
                 for line in map(str.strip, iter(partial(stream.readline, _MAX_ISSUED_LINE_LENGTH), "")):
                     if entry := _ISSUED_LINE.fullmatch(line):
                         yield entry
@@ -202,17 +203,17 @@ class CertificateAuthority:
     ) -> None:
         """Write a new TLS certificate and its key for each role to the clients/ subdirectory of the CA directory."""
         clients = self.directory / "clients"
-        clients.mkdir(mode=0o700, exist_ok=True)
+        make_directory(clients, 0o700)
         for role in roles:
             agents = (EVERY_TARGET,) if role is Role.ENFORCER else ()
             kept_key = key_to_keep(self.directory, role, rotate_key=rotate_key)
             certificate, key = self.issue(Identity(genesis.cluster, role, role.value, agents), days, tls_key=kept_key)
-            (clients / f"{role.value}.crt").write_bytes(certificate)
+            write_file(clients / f"{role.value}.crt", certificate)
             write_private(clients / f"{role.value}.key", key)
 
 
 def _append_line(file: Path, line: str) -> None:
-    with wrap_write_errors(file), file.open("ab+") as stream:
+    with wrap_write_errors(file), open_file(file, "ab+") as stream:
         stream.seek(max(stream.tell() - 1, 0))
         lacks_newline = stream.read() not in (b"", b"\n")  # An editor or a crash may have removed the final newline.
         stream.write((f"\n{line}\n" if lacks_newline else f"{line}\n").encode("ascii"))

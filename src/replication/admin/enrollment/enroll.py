@@ -31,6 +31,7 @@ from typing import Any, Final
 from replication._util.codec import encode_pretty
 from replication._util.files import read_private, write_file, write_private
 from replication._util.limits import PROTOCOL_VERSION
+from replication._util.paths import claim_directory, make_directory
 from replication._util.times import host_time_ms
 from replication.admin.enrollment.addresses import listen_address
 from replication.admin.enrollment.ca import INVITATION_FILE, wrap_write_errors
@@ -86,11 +87,11 @@ def create_root_ca(directory: Path, name: str) -> Invitation:
         certificate, key = create_ca(f"{name} CA")
         invitation = Invitation(name, secrets.token_hex(32), certificate.decode("ascii"))
         raw = encode_pretty(invitation)
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        claim_directory(directory, 0o700, parents=True)
         (directory / "ca").mkdir(mode=0o700)
         write_private(directory / "ca" / "ca.key", key)
-        (directory / "ca" / "ca.crt").write_bytes(certificate)
-        (directory / INVITATION_FILE).write_bytes(raw)
+        write_file(directory / "ca" / "ca.crt", certificate)
+        write_file(directory / INVITATION_FILE, raw)
     return invitation
 
 
@@ -98,9 +99,9 @@ def generate_keys(directory: Path, role: Role) -> None:
     """Generate the keys that the directory of a node, an executor or a client lacks."""
     paths = credential_paths(directory, role)
     with wrap_write_errors(directory):
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(directory, 0o700, parents=True)
         for file in (paths.signing_key, paths.tls_key, paths.ca_bundle):
-            file.parent.mkdir(mode=0o700, exist_ok=True)
+            make_directory(file.parent, 0o700)
         if role in SIGNING_ROLES and not paths.signing_key.exists():
             SigningKey.generate().save(paths.signing_key)
         if not paths.tls_key.exists():
@@ -197,7 +198,7 @@ def _create_node(node_dir: NodeDirectory, genesis: Genesis, request: JoinRequest
     with wrap_write_errors(node_dir.path):
         if policy.file is not None:
             write_copy(node_dir.policy, SourceFiles.read(Path(policy.file)).copy)
-        node_dir.data.mkdir(mode=0o700, exist_ok=True)
+        claim_directory(node_dir.data, 0o700)
         node_dir.ledger.unlink(missing_ok=True)  # Left by an interrupted attempt, and never used.
         # The database is created here and not at first start, so that a missing database always means a lost disk.
         Store.create(node_dir.ledger, genesis)

@@ -26,6 +26,7 @@ from typing import Any, Final
 
 from replication._util.files import write_file
 from replication._util.names import is_voter_id
+from replication._util.paths import require_exclusive
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.addresses import plan_addresses, plan_metrics
 from replication.admin.enrollment.ca import INVITATION_FILE, load_ca
@@ -145,6 +146,7 @@ def provision_cluster(
                 "characters from A-Z a-z 0-9 . _ -, and do not start it with a dot."
             )
     require_empty(directory)
+    require_exclusive(directory)  # A failure removes the directory.
     existed = directory.exists()
     try:
         genesis = _enroll(directory, name, voters, policy_by_voter, executors, rules, predecessor)

@@ -26,6 +26,7 @@ import msgspec
 
 from replication._util.host.descriptors import lock_within
 from replication._util.host.processes import KILL_SECONDS, SessionKiller
+from replication._util.paths import open_file
 from replication.admin.executor import keeper
 from replication.admin.executor.actions import ActionHandler, ActionRequest, ActionResult, shorten
 from replication.admin.executor.keeper import CommandEnded, CommandStarted, StartCommand, StopCommand
@@ -84,7 +85,7 @@ async def run_command(command: Sequence[str], lock_path: Path) -> AsyncIterator[
     Raises:
         OperatorError: The commands of an earlier executor are still running, or the keeper cannot start.
     """
-    with lock_path.open("ab") as lock:
+    with open_file(lock_path, "ab") as lock:
         if not lock_within(lock, LOCK_SECONDS, 0.01):
             raise OperatorError(
                 f"The commands of an earlier executor may still be running, because {lock_path} is locked. If the "

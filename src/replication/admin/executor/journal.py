@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from replication._util.files import sync_directory
 from replication._util.grouping import group_by_key
+from replication._util.paths import claim_directory, require_exclusive
 from replication.admin.errors import JournalError
 from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import StorageError
@@ -96,10 +97,11 @@ class Journal:
     def __init__(self, path: Path) -> None:
         self._path = path
         with ExitStack() as cleanup, self._translate_errors("opened"):
-            path.parent.mkdir(parents=True, exist_ok=True)
+            claim_directory(path.parent, parents=True)
             # Never open an existing file outside SQLite: closing any descriptor releases this process's POSIX locks.
             with suppress(FileExistsError):
                 path.touch(_FILE_MODE, exist_ok=False)
+            require_exclusive(path)
             self._connection = sqlite3.connect(path, timeout=0)
             cleanup.callback(self._connection.close)
             self._connection.text_factory = bytes.decode  # Reports invalid UTF-8 as UnicodeDecodeError.

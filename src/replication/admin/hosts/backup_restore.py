@@ -28,6 +28,7 @@ from replication._util.codec import decode
 from replication._util.errors import ConfigError, MalformedError
 from replication._util.files import locked_directory, sync_directory, unseal, write_file, write_private
 from replication._util.limits import MAX_LINE_BYTES
+from replication._util.paths import claim_directory, make_directory, open_file, read_bytes, require_exclusive
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader, stored_content
 from replication.admin.hosts.host_services import SETTINGS_FILE
@@ -197,12 +198,12 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
         if not contents:
             raise BackupError(f"{file} contains no settings. Use a backup that was created without --data-only.")
         for path in (*contents, *(directory / COPY_DIRECTORY).glob(POLICY_FILES)):
-            if path.exists() and path.read_bytes() != contents.get(path):
+            if path.exists() and read_bytes(path) != contents.get(path):
                 raise BackupError(f"{path} exists and differs from the backup. Move it away. Nothing was changed.")
-        directory.mkdir(mode=0o755, parents=True, exist_ok=True)
+        claim_directory(directory, 0o755, parents=True)
         for path, content in contents.items():
             for parent in reversed(path.relative_to(directory).parents):
-                (directory / parent).mkdir(mode=0o755, exist_ok=True)
+                claim_directory(directory / parent, 0o755)
             write_file(path, content, BackupError)
             path.chmod(path.stat().st_mode & 0o644)
     return sorted(contents), json.loads(files.get(PINS, "{}"))
@@ -212,7 +213,7 @@ def restore_settings(file: Path, directory: Path, passphrase: Callable[[], str])
 def _opened(file: Path) -> Iterator[tuple[BinaryIO, bytes, bytes]]:
     """Yield a backup's stream, its header line and its encrypted line, and convert I/O errors to `BackupError`."""
     try:
-        with file.open("rb") as stream:
+        with open_file(file) as stream:
             line, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
             yield stream, line, encrypted
     except OSError as error:
@@ -295,6 +296,7 @@ def _restore(
     parents = (node_dir.data, node_dir.path, node_dir.path.parent)
     prefix = f".restore.{node_dir.path.name}."
     with contextlib.ExitStack() as stack:
+        require_exclusive(node_dir.data)
         stack.enter_context(locked_directory(node_dir.path.parent))
         if node_dir.ledger.exists():
             stack.callback(os.close, take_lock(node_dir))
@@ -306,12 +308,12 @@ def _restore(
         epoch = _replay(file, stream, genesis, header, draft)
         complete(RestoreDraft(draft, genesis, node_dir, files))
         for subdirectory in (node_dir.path, node_dir.path / "keys", node_dir.path / "tls", node_dir.data):
-            subdirectory.mkdir(mode=0o700, exist_ok=True)
+            claim_directory(subdirectory, 0o700)
         # config.toml is last, so that an interrupted restore can be repeated.
         for name, text in sorted(files.items(), key=lambda item: item[0] == node_dir.config.name):
             path = node_dir.path / name
             if not path.exists():  # Existing files may be newer than the backup.
-                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                make_directory(path.parent, 0o700, parents=True)
                 write_private(path, stored_content(text))
         voter = epoch.get(read_identity(node_dir.config).id)
         draft.replace(node_dir.ledger)

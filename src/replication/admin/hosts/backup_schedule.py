@@ -18,6 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final, NoReturn
 
+from replication._util.paths import claim_directory, remove_file
 from replication.admin.errors import BackupError
 from replication.errors import ReplicationError
 
@@ -69,16 +70,16 @@ class BackupSeries:
         others = [other for _, other in reversed(self._files()) if other != file]
         with self._reporting_errors():
             for old in others[self.keep - 1 :]:
-                old.unlink(missing_ok=True)
+                remove_file(old)
         self.copy_archives()
         return file, height
 
     def prepare(self) -> None:
         """Create the directory and delete the partial files of killed processes, or raise `BackupError`."""
         with self._reporting_errors():
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            claim_directory(self.directory, 0o700, parents=True)
             for partial in self.directory.glob(f".{self.voter}-????????T??????Z{self.suffix}.*.tmp"):
-                partial.unlink(missing_ok=True)
+                remove_file(partial)
             TemporaryFile(dir=self.directory).close()
 
     @contextmanager

@@ -22,6 +22,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
 from replication._util.files import atomic_write, read_file, seal, write_file
 from replication._util.limits import MAX_LINE_BYTES
+from replication._util.paths import make_directory, open_file, remove_file
 from replication.admin.enrollment.pins import without_pins
 from replication.admin.errors import BackupError
 from replication.admin.hosts.backup_format import PINS, SETTINGS_COPY, BackupHeader, stored_text
@@ -114,10 +115,10 @@ def copy_archives(source: Path, target: Path) -> list[Path]:
             copy = target / archive.path.name
             with contextlib.suppress(FileNotFoundError):  # The operator may move an archive away at any time.
                 if not copy.exists() and read_contents(archive.path) is not None:
-                    target.mkdir(mode=0o700, exist_ok=True)
+                    make_directory(target, 0o700)
                     for leftover in target.glob(f".{copy.name}.*.tmp"):  # A killed backup leaves this file.
-                        leftover.unlink()
-                    with archive.path.open("rb") as original, atomic_write(copy, private=True) as stream:
+                        remove_file(leftover)
+                    with open_file(archive.path) as original, atomic_write(copy, private=True) as stream:
                         shutil.copyfileobj(original, stream)
                     copies.append(copy)
     except (OSError, OperatorError) as error:

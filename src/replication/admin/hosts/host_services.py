@@ -23,6 +23,7 @@ from typing import Any, Final
 
 from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.host.systemd import STATE_DIR, TMPFILES
+from replication._util.paths import require_exclusive
 from replication._util.toml import edit_toml, parse_toml
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.admin.errors import ServiceError
@@ -310,6 +311,7 @@ def installing_settings(directory: Path, files: Mapping[Path, bytes], group: str
     If the `with` block fails, the previous files are restored, so that a refused token leaves no settings behind.
     """
     gid = grp.getgrnam(group).gr_gid
+    require_exclusive(directory)
     previous = {path: old for path, content in files.items() if (old := read_if_present(path)) != content}
     try:
         for path in previous:

@@ -26,6 +26,7 @@ from msgspec import structs
 from replication._util.codec import digest_of, encode_pretty
 from replication._util.files import atomic_write, locked_directory, sync_directory, write_file
 from replication._util.limits import MAX_GENESIS_BYTES, WIDE_HOLDS_VERSION
+from replication._util.paths import read_bytes, real_path, require_exclusive
 from replication.admin.errors import RecoveryError
 from replication.admin.hosts.backup_restore import genesis_of_backup, replayed
 from replication.admin.hosts.backups import back_up
@@ -133,9 +134,10 @@ def prepare_recovery(
     Raises:
         OperatorError: A source is unusable or forged, two sources conflict, or the output cannot be written.
     """
-    output = output.resolve()
-    draft = output.parent / f".{output.name}.unfinished"
     try:
+        output = real_path(output)
+        require_exclusive(output)
+        draft = output.parent / f".{output.name}.unfinished"
         with locked_directory(output.parent):
             shutil.rmtree(draft, ignore_errors=True)
             draft.mkdir(mode=0o700)
@@ -354,7 +356,7 @@ def _predecessor(newest: RecoverySource, log: Header, rules: ClusterRules) -> Pr
 
 def _publish(draft: Path, output: Path) -> None:
     existing = output / RECOVERY_FILE
-    if existing.exists() and existing.read_bytes() == (draft / RECOVERY_FILE).read_bytes():
+    if existing.exists() and read_bytes(existing) == read_bytes(draft / RECOVERY_FILE):
         return
     if output.exists() and any(output.iterdir()):
         raise RecoveryError(f"{output} exists and has other content than these sources give. Choose a new directory.")

@@ -12,6 +12,7 @@ from typing import Final
 import msgspec
 
 from replication._util.files import require_owned, sync_directory
+from replication._util.paths import claim_directory, require_exclusive
 from replication.admin.errors import IntakeQueueError
 from replication.admin.intake.backlog import QueuedReport
 
@@ -39,10 +40,11 @@ class QueueFile:
         self._path = directory / "queue.db"
         self._lock = threading.Lock()
         with self._using():
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            claim_directory(directory, 0o700, parents=True)
             # Never open an existing file outside SQLite: closing any descriptor releases this process's POSIX locks.
             with suppress(FileExistsError):
                 self._path.touch(0o600, exist_ok=False)
+            require_exclusive(self._path)
             require_owned(self._path)  # A user who can write the file can propose in the intake's name.
             self._connection = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
             self._connection.executescript(_SETUP)

@@ -18,6 +18,7 @@ from replication._util.http import serve_http
 from replication._util.listener import listen_at
 from replication._util.logs import LimitedLog
 from replication._util.monitoring import metrics_and_checks, serve_monitoring
+from replication._util.paths import require_exclusive
 from replication._util.tasks import run_together
 from replication._util.toml import reject_setting
 from replication.admin.intake.backlog import ReportBacklog
@@ -122,6 +123,8 @@ def _tls_context(settings: IntakeSettings) -> ssl.SSLContext | None:
 def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> ssl.SSLContext:
     read_private(key)
     try:
+        for file in (certificate, key):
+            require_exclusive(file)
         # A failure leaves a context with half a pair, so another one goes first. The password prevents a prompt.
         for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
             each.load_cert_chain(certificate, key, password=b"")

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.host.descriptors import DIRECTORY, opened, try_lock
+from replication._util.paths import claim_directory
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.provision import list_process_dirs
 from replication.admin.local.known_clusters import is_private
@@ -37,14 +38,13 @@ def claim(directory: Path) -> Iterator[None]:
         OperatorError: The directory cannot be created, or other users can access the development cluster.
     """
     is_new = not directory.exists()
-    if is_new:
-        try:
-            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        except OSError as error:
-            raise OperatorError(
-                f"{directory} cannot be created: {error.strerror}. Choose another directory with --dir, or set "
-                "XDG_STATE_HOME to a writable directory."
-            ) from error
+    try:
+        claim_directory(directory, 0o700, parents=True)
+    except OSError as error:
+        raise OperatorError(
+            f"{directory} cannot be {'created' if is_new else 'used'}: {error.strerror}. Choose another directory "
+            "with --dir, or set XDG_STATE_HOME to a writable directory."
+        ) from error
     with opened(directory, DIRECTORY) as descriptor:
         if not try_lock(descriptor):
             raise CallerError(

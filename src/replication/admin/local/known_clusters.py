@@ -16,6 +16,7 @@ from pathlib import Path
 from agent_consensus._discovery import state_directory
 from replication._util.files import read_file, write_private
 from replication._util.limits import MAX_GENESIS_BYTES
+from replication._util.paths import make_directory, read_bytes
 from replication.errors import CallerError, OperatorError
 
 
@@ -26,7 +27,7 @@ def remember(directory: Path) -> None:
     """
     with suppress(OSError, CallerError, OperatorError):
         entry = _entry(directory)
-        entry.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(entry.parent, 0o700, parents=True)
         write_private(entry, _genesis_digest(directory))
 
 
@@ -35,7 +36,7 @@ def is_known(directory: Path) -> bool:
     try:
         if directory.is_symlink() or not is_private(directory):
             return False
-        return _entry(directory).read_bytes() == _genesis_digest(directory)
+        return read_bytes(_entry(directory)) == _genesis_digest(directory)
     except (OSError, CallerError, OperatorError):
         return False
 

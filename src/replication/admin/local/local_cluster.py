@@ -22,7 +22,9 @@ from typing import Final
 
 from agent_consensus._discovery import SOCKET_FILE
 from replication._util.addresses import UNIX
+from replication._util.files import write_file
 from replication._util.host.linux import PR_SET_PDEATHSIG
+from replication._util.paths import claim_directory, open_file, read_bytes, remove_file
 from replication.errors import OperatorError
 from replication.node.setup.directory import NodeDirectory, read_pid
 
@@ -49,7 +51,7 @@ def remove_stale_pid_file(node_dir: Path) -> None:
     """Remove a PID file whose process has exited. Neither the sidecar nor a killed node removes its own."""
     if running_pid(node_dir) is None:
         with contextlib.suppress(OSError):
-            NodeDirectory(node_dir).pid.unlink()
+            remove_file(NodeDirectory(node_dir).pid)
 
 
 def is_node_of(pid: int, node_dir: Path) -> bool:
@@ -197,7 +199,7 @@ def with_log(error: OperatorError, tail: str) -> OperatorError:
 def log_tail(node_dir: Path, lines: int = _LOG_LINES) -> str:
     """Return the last lines of a node's log file, indented for display."""
     try:
-        text = (NodeDirectory(node_dir).log).read_text(encoding="utf-8", errors="replace")
+        text = read_bytes(NodeDirectory(node_dir).log).decode(errors="replace")
     except OSError as error:
         return f"  (no log: {error.strerror})"
     return "\n".join(f"  {line}" for line in text.splitlines()[-lines:]) or "  (empty)"
@@ -221,7 +223,7 @@ def spawn_node(
     """
     default_command = (*ACP, "node", "run", "--node-dir", str(node_dir.resolve()))
     try:
-        with (NodeDirectory(node_dir).log).open("ab") as log:
+        with open_file(NodeDirectory(node_dir).log, "ab") as log:
             # In a new session the node does not receive Ctrl-C from the terminal, so this process can shut it down in
             # order.
             return subprocess.Popen(  # noqa: S603  # Runs this interpreter without a shell.
@@ -274,10 +276,10 @@ def sidecar_address(directory: Path) -> str:
 
 def spawn_sidecar(gate: Path, options: Sequence[str] = (), *, is_attached: bool = False) -> subprocess.Popen[bytes]:
     """Start the sidecar of a local cluster, which serves agents and keeps the status list in `gate` up to date."""
+    claim_directory(gate)
     directory = gate.resolve()
-    directory.mkdir(exist_ok=True)
     listener = f"--agent=*={sidecar_address(directory.parent)}"
     command = (*ACP, "sidecar", "--dir", str(directory.parent), "--gate-dir", str(directory), listener, *options)
     child = spawn_node(gate, command, is_attached=is_attached)
-    NodeDirectory(gate).pid.write_text(str(child.pid), encoding="ascii")
+    write_file(NodeDirectory(gate).pid, str(child.pid).encode())
     return child

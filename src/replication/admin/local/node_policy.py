@@ -21,6 +21,7 @@ from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
 from replication._util.files import read_if_present, require_owned, write_file
+from replication._util.paths import open_file, remove_file
 from replication._util.shell import shell_quote
 from replication._util.tasks import map_in_threads
 from replication.admin.enrollment.provision import list_node_dirs, parse_policy
@@ -105,7 +106,7 @@ class _Backup:
         write_copy(self._directory, self._copy)
         for file, content in self._contents.items():
             if content is None:
-                file.unlink(missing_ok=True)
+                remove_file(file)
             elif content != read_if_present(file):
                 write_file(file, content)
 
@@ -374,7 +375,7 @@ def _with_approvers(policy: PolicySettings, current: PolicySettings, approvers: 
 @contextmanager
 def _installing(directory: Path) -> Iterator[None]:
     """Wait for any other installation, as when a user runs `acp policy reload` while `acp dev` reacts to the save."""
-    with (directory / "genesis.json").open("rb") as file:  # `acp dev` holds the lock of the directory itself.
+    with open_file(directory / "genesis.json") as file:  # `acp dev` holds the lock of the directory itself.
         fcntl.flock(file, fcntl.LOCK_EX)
         yield
 

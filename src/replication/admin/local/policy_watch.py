@@ -13,6 +13,7 @@ import signal
 from pathlib import Path
 from typing import Final
 
+from replication._util.paths import open_file
 from replication.admin.local.node_policy import followed_source, read_source
 from replication.errors import OperatorError
 from replication.policy.errors import PolicyError
@@ -72,7 +73,7 @@ class PolicyWatch:
 def _is_open_for_writing(path: Path) -> bool:
     """Return whether the kernel refuses a read lease because of a writer. Without support for leases, return False."""
     try:
-        with path.open("rb") as file:
+        with open_file(path) as file:
             # If a writer arrives before the file is closed, the default signal would end this process.
             fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_RDLCK)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import stat
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -27,6 +28,7 @@ import typer
 from replication._util.files import atomic_write
 from replication._util.grouping import group_by_key
 from replication._util.host.systemd import STATE_DIR
+from replication._util.paths import open_descriptor, real_path
 from replication._util.plural import pluralize
 from replication.admin.local.default_policy import SHIPPED_DIRECTORY
 from replication.admin.local.local_cluster import running_pid
@@ -414,9 +416,12 @@ def _ask(draft: Draft, answers: Answers) -> bool:
 
 def _write(path: Path, text: str) -> None:
     try:
-        path.touch(0o644)  # A node refuses a policy that the group can write.
-        with atomic_write(path.resolve()) as file:
-            os.fchmod(file.fileno(), path.stat().st_mode)
+        # A node refuses a policy that the group can write.
+        with open(open_descriptor(path, os.O_RDONLY | os.O_CREAT | os.O_NONBLOCK, 0o644), "rb") as previous:  # noqa: PTH123
+            mode = os.fstat(previous.fileno()).st_mode
+        with atomic_write(real_path(path)) as file:
+            if stat.S_ISREG(mode):
+                os.fchmod(file.fileno(), mode & 0o775)  # Another user may have chosen the mode.
             file.write(text.encode())
     except OSError as error:
         raise OperatorError(f"{path} cannot be written: {error.strerror}. Name a new file with --output.") from error

@@ -19,6 +19,7 @@ from typing import Annotated, Final
 import typer
 
 from replication._util.files import read_file, sync_directory, write_file
+from replication._util.paths import open_file
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient, Client
 from replication.api.client.config import genesis_of
@@ -147,7 +148,7 @@ class _Sink:
 
 def _append(path: Path, lines: bytes) -> None:
     """Append lines durably. The file is opened for each batch, so that log rotation can rename it at any time."""
-    with path.open("a+b") as file:
+    with open_file(path, "a+b") as file:
         size = file.tell()
         if not lines:
             return

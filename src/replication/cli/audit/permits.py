@@ -16,6 +16,7 @@ from typing import Annotated, Final, Literal
 import typer
 
 from replication._util.codec import encode
+from replication._util.paths import read_bytes
 from replication._util.times import host_time_ms, parse_time_range
 from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
@@ -132,7 +133,7 @@ def permits(
 
 
 def _read_permits(path: Path) -> list[Permit]:
-    saved = [read(line, Permit, f"{path}: ") for line in path.read_bytes().splitlines() if line]
+    saved = [read(line, Permit, f"{path}: ") for line in read_bytes(path).splitlines() if line]
     if not saved:
         raise CallerError(f"{path} contains no permits. Write the value of permit.text to the file, one per line.")
     return saved

@@ -10,15 +10,15 @@ from __future__ import annotations
 
 import os
 import shutil
-import stat
 import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from replication._util.files import atomic_write, resolve_steps
+from replication._util.files import atomic_write
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
+from replication._util.paths import UnsafePathError, open_descriptor, open_file, require_exclusive
 from replication.cli.common.output import note
 from replication.cli.common.signals import exit_code_of, forwarding_signals
 
@@ -40,13 +40,11 @@ class _Scratch:
         uncopied: The paths that the service's user has to open itself.
     """
 
-    def __init__(self, parent: Path, user: str) -> None:
+    def __init__(self, parent: Path) -> None:
         parent.chmod(0o711)
         self.path = Path(tempfile.mkdtemp(dir=parent))
-        shutil.chown(self.path, user)
         self.outputs: dict[Path, Path] = {}
         self.uncopied: list[Path] = []
-        self._user = user
 
     def translate(self, name: str, value: Any) -> Any:
         """Return the value of a parameter that has the same meaning in this directory."""
@@ -58,7 +56,7 @@ class _Scratch:
             return value.removesuffix(file) + str(self.translate(name, Path(file))) if is_file else value
         if not isinstance(value, Path):
             return value
-        if name not in (*INPUTS, OUTPUT) or _can_be_redirected(value) or value.is_dir():
+        if name not in (*INPUTS, OUTPUT) or _is_shared(value) or value.is_dir():
             self.uncopied.append(value.absolute())
             return value.absolute()
         copy = self.path / value.name
@@ -67,10 +65,9 @@ class _Scratch:
         if name == OUTPUT:
             self.outputs[copy] = value
         if name != OUTPUT or value.exists():  # An empty file stands for an output that a command may refuse to replace.
-            with (Path(os.devnull) if name == OUTPUT else value).open("rb") as reader, copy.open("wb") as writer:
+            with open_file(os.devnull if name == OUTPUT else value) as reader, open_file(copy, "xb") as writer:
                 shutil.copyfileobj(reader, writer)  # Unlike copyfile, it also reads a pipe, such as /dev/stdin.
             shutil.copymode(value, copy)  # A key file that others can read is still refused.
-            shutil.chown(copy, self._user)
         if name == "genesis" and (epochs := value.with_name("epochs.json")).exists():  # Verifiers read both files.
             self.translate("file", epochs)
         return Path(copy.name)
@@ -80,7 +77,7 @@ class _Scratch:
         for copy, target in self.outputs.items():
             if copy.exists() and copy.stat().st_size:
                 with (
-                    os.fdopen(os.open(copy, os.O_RDONLY | os.O_NOFOLLOW), "rb") as reader,
+                    os.fdopen(open_descriptor(copy, os.O_RDONLY | os.O_NOFOLLOW), "rb") as reader,
                     atomic_write(target) as file,
                 ):
                     shutil.copyfileobj(reader, file)
@@ -88,17 +85,13 @@ class _Scratch:
                     note(f"Moved {copy.name} to {target}.")
 
 
-def _can_be_redirected(path: Path) -> bool:
-    """Return whether another user can change a link or a directory on the way, and so lead root to any file."""
-    return any(_others_can_change(step.lstat()) for step in resolve_steps(path) if step.is_symlink() or step.is_dir())
-
-
-def _others_can_change(status: os.stat_result) -> bool:
-    """Return whether anyone but root and the caller of sudo owns a link or directory, or can replace its entries."""
-    uid, gid = int(os.environ.get("SUDO_UID", os.geteuid())), int(os.environ.get("SUDO_GID", os.getegid()))
-    write_bits = stat.S_IWOTH | (0 if status.st_gid in (0, gid) else stat.S_IWGRP)
-    is_shared = stat.S_ISDIR(status.st_mode) and status.st_mode & write_bits and not status.st_mode & stat.S_ISVTX
-    return status.st_uid not in (0, uid) or bool(is_shared)
+def _is_shared(path: Path) -> bool:
+    """Return whether another user controls a path. Root passes no such file on, and leaves no file of its own there."""
+    try:
+        require_exclusive(path)
+    except UnsafePathError:
+        return True
+    return False
 
 
 def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -> int:
@@ -109,8 +102,10 @@ def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -
     root_process = os.getpid()
     parent = Path(tempfile.mkdtemp(prefix="acp-"))
     try:
-        scratch = _Scratch(parent, user)
+        scratch = _Scratch(parent)
         translated = {name: scratch.translate(name, value) for name, value in values.items()}
+        for path in (*scratch.path.iterdir(), scratch.path):  # The user gets the directory when root is done with it.
+            shutil.chown(path, user)
         if (child := os.fork()) == 0:
             become(user, scratch.path)
             return run(**translated)

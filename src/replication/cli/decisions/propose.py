@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache, partial
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
 
 from agent_consensus.formats.names import encode_name, is_family
 from replication._util.limits import MAX_COOLDOWN_MS, MAX_EVIDENCE_BYTES, parse_proposal_id
+from replication._util.paths import open_file
 from replication._util.times import host_time_ms, parse_duration_ms
 from replication.api.client import Client
 from replication.api.evidence import read_evidence
@@ -280,7 +280,7 @@ def parse_evidence(text: str) -> dict[str, Any]:
     if text == "-":
         raw = sys.stdin.buffer.read(MAX_EVIDENCE_FILE_BYTES + 1)
     elif text.startswith("@"):
-        with Path(text[1:]).open("rb") as file:
+        with open_file(text[1:]) as file:
             raw = file.read(MAX_EVIDENCE_FILE_BYTES + 1)
     elif text.lower().endswith(".json") or os.path.exists(text):  # noqa: PTH110  # `Path` raises for a long text
         raise CallerError(f"--evidence takes JSON, not a file name. To read the file, write {'@' + text!r:.200}.")

@@ -18,6 +18,7 @@ from typing import Annotated, Final
 import typer
 
 from agent_consensus._discovery import dev_directory
+from replication._util.paths import remove_file
 from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
 from replication.admin.enrollment.addresses import pick_free_ports
@@ -223,7 +224,7 @@ async def _serve_console(
                 issue_links(links),
             )
         finally:
-            (directory / REDIRECT_FILE).unlink(missing_ok=True)
+            remove_file(directory / REDIRECT_FILE)
 
 
 def _refuse_cluster_options(ctx: typer.Context) -> None:

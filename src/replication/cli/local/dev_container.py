@@ -11,7 +11,8 @@ from typing import Final
 
 from agent_consensus.protocol import ADDRESS_VARIABLE, TOKEN_VARIABLE
 from replication._util.addresses import split_address
-from replication._util.files import is_container, read_if_present, write_private
+from replication._util.files import read_if_present, write_private
+from replication._util.ownership import is_container
 from replication.cli.common.systems import CONTAINER_PREFIX
 from replication.enforcer.sidecar.tokens import TokenStore
 

@@ -21,6 +21,7 @@ from agent_consensus.results import AgentStatus
 from replication._util.addresses import split_address
 from replication._util.files import read_if_present, write_file
 from replication._util.listener import is_listening
+from replication._util.paths import remove_file
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir, renew_expiring
@@ -245,7 +246,7 @@ def _replace_generated_shadow_file(directory: Path) -> None:
             write_file(default, DEFAULT_TEXT.encode())
         followers = [node_dir for node_dir in list_node_dirs(directory) if followed_source(node_dir) == shadow]
         require_success(apply_cluster_policy(directory, followers, PolicyChange(str(default))))
-        shadow.unlink()
+        remove_file(shadow)
 
 
 def _update_policy(directory: Path, policy: str, approvers: str) -> SourceFiles | None:

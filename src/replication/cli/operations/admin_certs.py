@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from replication._util.paths import read_bytes
 from replication._util.shell import shell_quote
 from replication.admin.enrollment import ca
 from replication.api.renewal import is_joined
@@ -89,7 +90,7 @@ def rotate(
         acp admin certs rotate ca --finish
     """
     file = ca.rotate(directory, finish=finish)
-    trusted = ca.fingerprints(file.read_bytes())
+    trusted = ca.fingerprints(read_bytes(file))
     message = (
         f"Copy {file} to every host and run 'acp admin certs trust' there. Each host must print these fingerprints:"
     )

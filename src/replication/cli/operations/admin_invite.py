@@ -24,6 +24,7 @@ from rich.text import Text
 from replication._util.codec import decode, encode
 from replication._util.files import read_if_present
 from replication._util.host.systemd import TMPFILES
+from replication._util.paths import remove_file
 from replication._util.shell import shell_quote
 from replication.admin.hosts import host_services
 from replication.cli.common.connection import ConnectionOptions
@@ -110,7 +111,7 @@ def _create_invitation(console: ConsoleDirectory, name: str) -> str:
             "ADDRESS"
         )
     secret = console.invitations.invite(name)
-    console.device_request_file(name).unlink(missing_ok=True)
+    remove_file(console.device_request_file(name))
     return secret
 
 

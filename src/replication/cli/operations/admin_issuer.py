@@ -20,6 +20,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from replication._util.files import write_private
+from replication._util.paths import make_directory
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.enrollment.ca import fingerprints, is_ca_dir, wrap_write_errors
@@ -143,7 +144,7 @@ def create_issuer(
     for founder in tokens:
         if token_dir is not None:  # Saved before it is valid, so that a crash cannot lose a valid token.
             with wrap_write_errors(token_dir):
-                token_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+                make_directory(token_dir, 0o700, parents=True)
             write_private(token_dir / f"{founder.name}.token", f"{founder.text}\n".encode())
         administration.register_token(directory, founder)
     messages = [f"Created the issuer in {directory.path}." if is_new else f"{directory.path} already has this issuer."]

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.host.descriptors import file_version, read_regular_file, try_lock
+from replication._util.paths import claim_directory, open_descriptor, require_exclusive
 from replication.enforcer.errors import StatusListLockedError, StatusListUnusableError
 from replication.errors import ReplicationError
 from replication.protocol.schema.genesis import Genesis
@@ -181,12 +182,13 @@ class StatusListCache:
             StatusListLockedError: Another process holds the lock.
             OSError: The directory cannot be created or locked.
         """
+        require_exclusive(self.path)
         for directory in reversed((self.path, *self.path.parents)):
             if not directory.exists():
-                directory.mkdir(exist_ok=True)
+                claim_directory(directory)
                 directory.chmod(0o755)
         # Lock a private file. Any agent could lock the directory itself, and so prevent the writer from starting.
-        with os.fdopen(os.open(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
+        with os.fdopen(open_descriptor(self.path / ".lock", os.O_WRONLY | os.O_CREAT, 0o600), "wb") as lock:
             if not try_lock(lock):
                 raise StatusListLockedError(
                     f"Another process is already writing the status list to {self.path}. Run one process, and "

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from replication._util.limits import MAX_BATCH_FILES
 from replication._util.listener import MAX_FLEET_CONNECTIONS, connection_limit, listen_at
+from replication._util.paths import read_bytes
 from replication.protocol.verify.status_list import HEAD_FILE, IMMUTABLE_FILE, fill_batch
 
 if TYPE_CHECKING:
@@ -46,7 +47,7 @@ def respond(directory: Path, method: str, path: str, cached_etag: str, more_file
 
 def _load(directory: Path, name: str) -> bytes | None:
     try:
-        return (directory / name).read_bytes() if name == HEAD_FILE or IMMUTABLE_FILE.fullmatch(name) else None
+        return read_bytes(directory / name) if name == HEAD_FILE or IMMUTABLE_FILE.fullmatch(name) else None
     except FileNotFoundError:
         return None
 

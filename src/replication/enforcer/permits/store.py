@@ -29,6 +29,7 @@ from msgspec import Struct, structs
 
 from agent_consensus.pending import CallStatus
 from replication._util.host.descriptors import file_version, lock_within
+from replication._util.paths import open_descriptor, require_exclusive
 from replication._util.times import host_time_ms
 from replication.errors import StorageError
 from replication.protocol.schema.tool_calls.permits import Permit
@@ -409,6 +410,7 @@ class CallStore:
         """Lock the store. Unlike SQLite's lock, this one keeps other processes out until `_version` has been read."""
         try:
             with _locked(f"{self._path}.lock"):
+                require_exclusive(self._path)
                 if not self._path.exists():
                     self._path.touch(0o600)
                 with closing(sqlite3.connect(self._path)) as database, database:
@@ -426,7 +428,7 @@ class CallStore:
 @contextmanager
 def _locked(path: str) -> Iterator[BinaryIO]:
     """Open a file and hold its exclusive lock, or raise `OSError`."""
-    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
+    with os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b", 0) as file:
         if not lock_within(file, LOCK_SECONDS, retry_seconds=0.002):
             raise TimeoutError(f"another process has held its lock for {LOCK_SECONDS:g} s")
         try:
@@ -439,9 +441,10 @@ def _locked(path: str) -> Iterator[BinaryIO]:
 def inspect_store(path: Path) -> str:
     """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing."""
     try:
+        require_exclusive(path)
         with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
             _check_integrity(database)
-    except sqlite3.Error as error:
+    except (OSError, sqlite3.Error) as error:
         return str(error)
     return ""
 

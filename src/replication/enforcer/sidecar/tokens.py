@@ -17,6 +17,7 @@ import msgspec
 
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from replication._util.files import sync_directory, write_private
+from replication._util.paths import make_directory, read_bytes, remove_file
 from replication.errors import CallerError, OperatorError
 
 TOKEN_PREFIX: Final = "acp_"  # noqa: S105  # Not a secret. It lets secret scanners recognize tokens.
@@ -53,7 +54,7 @@ class TokenStore:
         if not is_agent(name):
             raise CallerError(f"{name!r:.100} is not a valid name. A name is {AGENT_FORM}.")
         token = TOKEN_PREFIX + secrets.token_hex(32)
-        self.path.mkdir(mode=0o700, exist_ok=True)
+        make_directory(self.path, 0o700)
         self.require_private()
         write_private(self._file_of(token), msgspec.json.encode(TokenIdentity(name, is_gateway)))
         return token
@@ -71,7 +72,7 @@ class TokenStore:
         """Revoke all tokens for exactly this name, and return their number."""
         files = [file for file, identity in self.grants().items() if identity.name == name]
         for file in files:
-            file.unlink(missing_ok=True)
+            remove_file(file)
         if files:
             sync_directory(self.path)
         return len(files)
@@ -88,7 +89,7 @@ class TokenStore:
 
 def _read_identity(file: Path) -> TokenIdentity | None:
     try:
-        identity = msgspec.json.decode(file.read_bytes(), type=TokenIdentity)
+        identity = msgspec.json.decode(read_bytes(file), type=TokenIdentity)
     except (OSError, msgspec.DecodeError):
         return None
     return identity if is_agent(identity.name) else None

@@ -49,6 +49,7 @@ from replication._util.files import (
     require_safe_parents,
     write_file,
 )
+from replication._util.paths import claim_directory, read_bytes
 from replication.api.credentials import read_key_pair
 from replication.api.local_socket import SOCKET_PATH, is_accessible
 from replication.api.renewal import is_joined
@@ -102,7 +103,7 @@ class NodeDirectory:
     def backup_height(self) -> int | None:
         """Return the height of the newest backup that has both the keys and the audit log, or None if none is known."""
         with contextlib.suppress(OSError, ValueError):
-            return int(self.last_backup.read_bytes())
+            return int(read_bytes(self.last_backup))
         return None
 
 
@@ -268,7 +269,7 @@ def _require_voter(node_dir: NodeDirectory, config: NodeConfig, genesis: Genesis
 def take_lock(node_dir: NodeDirectory) -> int:
     """Lock a node directory until the returned descriptor is closed, or raise `NodeDirectoryInUseError`."""
     try:
-        node_dir.data.mkdir(mode=0o700, exist_ok=True)
+        claim_directory(node_dir.data, 0o700)
         lock = os.open(node_dir.lock, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
     except OSError as error:
         raise NodeDirectoryError(
@@ -296,7 +297,7 @@ def take_lock(node_dir: NodeDirectory) -> int:
 def read_pid(file: Path) -> int | None:
     """Return the process ID in a PID file, or None if the file is missing or invalid."""
     try:
-        text = file.read_text(encoding="ascii").strip()
+        text = read_bytes(file).decode("ascii").strip()
     except (OSError, UnicodeDecodeError):
         return None
     return int(text) if text.isdigit() and 1 < int(text) < 2**31 else None
@@ -354,7 +355,7 @@ def append_revoked(file: Path, lines: Mapping[str, str]) -> None:
         known = read_revoked(file)
         if added := "".join(f"{line}\n" for entry, line in lines.items() if entry not in known):
             # A manually edited file may lack the final newline.
-            before = normalize_text_file(file.read_bytes()) + b"\n" if known else b""
+            before = normalize_text_file(read_bytes(file)) + b"\n" if known else b""
             if len(content := before + added.encode()) > MAX_REVOCATION_LIST_BYTES:
                 raise OperatorError(f"{file} would exceed {MAX_REVOCATION_LIST_BYTES} bytes. Remove expired entries.")
             write_file(file, content)
@@ -371,7 +372,7 @@ def revoke_retired_roots(node_dir: NodeDirectory, before: bytes, trusted: bytes)
     append_revoked(node_dir.revoked, {entry: f"{entry} retired root CA" for entry in retired})
     with locked_directory(node_dir.revoked.parent):
         if not roots.keys().isdisjoint(read_revoked(node_dir.revoked)):
-            lines = normalize_text_file(node_dir.revoked.read_bytes()).decode("utf-8", "replace").splitlines()
+            lines = normalize_text_file(read_bytes(node_dir.revoked)).decode("utf-8", "replace").splitlines()
             kept = (line for line in lines if not line.startswith(tuple(roots)))
             write_file(node_dir.revoked, "".join(f"{line}\n" for line in kept).encode())
 

@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from replication._util.files import read_if_present, sync_directory, write_file
 from replication._util.limits import DAY_MS
+from replication._util.paths import claim_directory, open_descriptor, open_file
 from replication.api.messages.health import MAX_LISTED_ARCHIVES, ArchiveGap, ArchiveHealth
 from replication.errors import OperatorError, VerificationError
 from replication.node.storage.archives import Archive, archive_name, find_gaps, list_archives, parse_archives
@@ -51,7 +52,7 @@ def read_contents(path: Path, is_wanted: Callable[[], bool] = lambda: True) -> A
     Raises:
         OSError: The file cannot be read.
     """
-    with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(path) as stream:
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error), open_file(path) as file, gzip.open(file) as stream:
         if stream.read(1):
             first_seconds = stream.mtime
             while is_wanted() and stream.read(MIB):
@@ -104,7 +105,7 @@ class ArchiveDirectory:
         """Update `health`. `height` is that of the node's latest checkpoint."""
         try:
             with self._reporting_errors():
-                self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                claim_directory(self.path, 0o700, parents=True)
                 if not os.access(self.path, os.R_OK | os.W_OK | os.X_OK):
                     raise PermissionError("it is not readable or not writable")
                 self._draft.unlink(missing_ok=True)
@@ -163,7 +164,7 @@ class ArchiveDirectory:
             OperatorError: The directory is full or cannot be written.
         """
         member = gzip.compress(lines, 6, mtime=time_ms // 1000 % 2**32)
-        with self._reporting_errors(), open(self._draft, "ab", opener=partial(os.open, mode=0o600)) as draft:
+        with self._reporting_errors(), open(self._draft, "ab", opener=partial(open_descriptor, mode=0o600)) as draft:
             if (size := draft.tell() + len(member)) > self._room:
                 self._needed = size
                 raise OperatorError(self._full_message())

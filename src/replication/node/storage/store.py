@@ -21,6 +21,7 @@ from typing import Final, Self
 
 from replication._util.codec import decode, encode
 from replication._util.files import sync_directory
+from replication._util.paths import require_exclusive
 from replication.consensus.analysis import AgreementCounts
 from replication.node.errors import StoreDamagedError, StoreError, StoreMissingError
 from replication.node.storage.audit_chain import Base, Section, StoredChain, genesis_entry, genesis_header
@@ -206,6 +207,7 @@ class Store:
                 f"{path} already exists and records what this voter has signed. If you move it away, the "
                 "voter must rejoin the cluster."
             )
+        require_exclusive(path)
         temporary = path.with_name(f".{path.name}.new")
         for leftover in (
             temporary,
@@ -259,6 +261,7 @@ class Store:
                 f"{path} is missing. Without this database, the voter could equivocate. Restore the database "
                 "with `acp node restore`."
             )
+        require_exclusive(path)
         try:
             connection = sqlite3.connect(
                 f"{path.absolute().as_uri()}?mode=rw",

@@ -25,6 +25,7 @@ from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from replication._util.paths import open_file
 from replication.node.errors import DiskFullError
 
 MIB: Final = 2**20
@@ -138,7 +139,7 @@ def is_damage(error: Exception, path: Path, connection: sqlite3.Connection | Non
     if sqlite_code(error) == sqlite3.SQLITE_CORRUPT:
         try:
             for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
-                with file.open("rb") as stream:
+                with open_file(file) as stream:
                     offset = 0
                     while data := os.pread(stream.fileno(), MIB, offset):  # A read can end before a bad sector.
                         offset += len(data)

@@ -13,6 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Final, Literal
 
+from replication._util.paths import read_bytes
 from replication._util.toml import read_toml, reject_setting
 from replication.policy.checks.labels import covers, matches_name
 
@@ -88,7 +89,7 @@ def load_answers(path: Path) -> Answers:
         OSError: The file cannot be read.
         OperatorError: The file has an unknown key or an invalid value.
     """
-    return read_toml(path.read_bytes(), Answers, str(path))
+    return read_toml(read_bytes(path), Answers, str(path))
 
 
 def require_domains(domains: Iterable[str]) -> None:

@@ -17,7 +17,7 @@ import lzma
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum
 from itertools import count
@@ -30,6 +30,7 @@ from agent_consensus.formats.messages import entries_by_item, entries_of_message
 from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
+from replication._util.paths import open_file
 from replication.policy.errors import TraceError
 from replication.protocol.schema.secrets import with_stand_ins
 from replication.protocol.schema.tool_calls.recordings import LINE_START, Recorded, RecordingDecoder
@@ -355,7 +356,7 @@ def _lines(file: Path) -> Iterator[tuple[str, bytes]]:
     location = str(file)
     try:
         stream: IO[bytes]
-        with _OPENERS.get(file.suffix, open)(file, "rb") as stream:
+        with open_file(file) as raw, _OPENERS.get(file.suffix, nullcontext)(raw) as stream:
             for number in count(1):
                 location = f"{file}:{number}"
                 line = stream.readline(MAX_RUN_BYTES + 1)

@@ -24,6 +24,7 @@ from starlette.routing import Route
 from replication._util.codec import CanonicalStruct, decode, encode, normalize_text_file, signing_input
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
+from replication._util.paths import make_directory, remove_file
 from replication._util.times import host_time_ms
 from replication.api.messages.voting import StatementInfo, SubmitStatementRequest
 from replication.errors import OperatorError
@@ -78,7 +79,7 @@ class ConsoleDirectory:
                 f"This console was set up at {self.origin}, and enrolled devices work only at that URL. To "
                 f"move it to {origin}, delete {self.path} and enroll all devices again."
             )
-        self.path.mkdir(mode=0o700, exist_ok=True)
+        make_directory(self.path, 0o700)
         write_file(self.path / "origin", origin.encode())
 
     def device_request_file(self, approver: str) -> Path:
@@ -217,7 +218,7 @@ class DeviceSignIn:
         device_request = self._directory.device_request(approver.name)
         # Delete the request of an enrolled device, which would otherwise be offered again after its removal.
         if device_request and find_device_owner(self._cache.approvers, device_request.key):
-            self._directory.device_request_file(approver.name).unlink(missing_ok=True)
+            remove_file(self._directory.device_request_file(approver.name))
             device_request = None
         owned = [(device, RemoveDevice(*common_fields, device.key)) for device in approver.devices]
         new = device_request and AddDevice(*common_fields, device_request)

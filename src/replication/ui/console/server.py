@@ -23,6 +23,7 @@ from replication._util.errors import ListenError
 from replication._util.host.systemd import notify_ready
 from replication._util.http import serve_http
 from replication._util.listener import listening
+from replication._util.paths import require_exclusive
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
@@ -206,6 +207,8 @@ def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     try:
+        for file in filter(None, (address.certificate, address.key, address.proxy_certificate)):
+            require_exclusive(file)
         context.load_cert_chain(address.certificate, address.key)
         if address.proxy_certificate:
             # The proxy's certificate is the only trust anchor, regardless of its issuer.

@@ -16,6 +16,7 @@ from replication._util.codec import CanonicalStruct, decode, encode
 from replication._util.errors import KeyFileError, MalformedError
 from replication._util.files import read_private, write_private
 from replication._util.names import is_voter_id
+from replication._util.paths import make_directory, remove_file
 from replication.errors import CallerError
 
 LINK_SECONDS: Final = 15 * 60
@@ -59,7 +60,7 @@ class SessionStore:
 
     def revoke(self, name: str) -> None:
         """Delete the sign-in link or session of `name`, if there is one."""
-        self._file(name).unlink(missing_ok=True)
+        remove_file(self._file(name))
 
     def _file(self, name: str) -> Path:
         if not is_voter_id(name):
@@ -69,7 +70,7 @@ class SessionStore:
     def _issue(self, name: str, seconds: int, *, is_link: bool) -> str:
         secret = secrets.token_urlsafe(32)
         file = self._file(name)
-        self._directory.mkdir(mode=0o700, exist_ok=True)
+        make_directory(self._directory, 0o700)
         write_private(file, encode(StoredToken(_hash(secret), is_link, int(time.time()) + seconds)))
         return secret
 

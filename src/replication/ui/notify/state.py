@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from replication._util.files import atomic_write, read_file
+from replication._util.paths import require_exclusive
 from replication.errors import OperatorError
 from replication.ui.notify.destinations import NotificationService
 from replication.ui.notify.messages import NewsItem
@@ -77,6 +78,7 @@ def _require_writable(path: Path) -> None:
     try:
         if path.exists() and not path.is_file():
             raise OperatorError(f"The notification state file {path} is not a regular file. {advice}")
+        require_exclusive(path)
         with NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", buffering=0) as file:
             file.write(b"{}")
     except OSError as error:

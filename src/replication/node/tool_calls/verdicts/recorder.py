@@ -25,6 +25,7 @@ from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
 from replication._util.logs import LimitedLog
+from replication._util.paths import claim_directory, open_descriptor
 from replication.api.messages.tool_calls.permits import Problem
 from replication.node.tool_calls.permit_quotas import REQUEST_OVERHEAD_BYTES, ProblemCounter
 from replication.protocol.schema.tool_calls.permits import PermitRequest
@@ -117,12 +118,12 @@ class RecordingFiles:
     def _append(self, file: _OpenFile, line: bytes) -> None:
         is_new = not file.size
         if is_new:
-            self._directory.mkdir(0o700, exist_ok=True)
+            claim_directory(self._directory, 0o700)
             file.max_size = len(line) + self._max_bytes // FILE_FRACTION
         file.size += len(line)
         self._used_bytes += len(line) + FILE_OVERHEAD_BYTES * is_new
         flags = os.O_WRONLY | os.O_APPEND | (os.O_CREAT | os.O_EXCL if is_new else 0)
-        with os.fdopen(os.open(file.path, flags, 0o600), "ab") as stream:
+        with os.fdopen(open_descriptor(file.path, flags, 0o600), "ab") as stream:
             stream.write(line)
 
     def close_excess(self, max_entries: int) -> None:

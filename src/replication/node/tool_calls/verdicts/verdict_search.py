@@ -21,6 +21,7 @@ from typing import Final, NamedTuple
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
+from replication._util.paths import require_exclusive
 from replication.node.tool_calls.verdicts.verdict_index import (
     agent_terms,
     details_of,
@@ -145,6 +146,7 @@ class SegmentMatches(NamedTuple):
 
 @contextmanager
 def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
+    require_exclusive(path)
     with guarded(path, is_query=True), closing(sqlite3.connect(path)) as connection:
         connection.execute("BEGIN")  # Read from one snapshot while the node continues to write.
         yield connection
