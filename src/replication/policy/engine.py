@@ -294,6 +294,8 @@ def import_function(entry: str, subject: str) -> Callable[[Any], object]:
     subject = f"{subject} {entry!r:.120}"
     try:
         module = importlib.import_module(module_name)
+    except PolicyError:
+        raise
     except BaseException as error:  # importing the operator's module can raise anything
         advice = {
             ModuleNotFoundError: f"Install the module on the node. {DECLARE_FILES}",

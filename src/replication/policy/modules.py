@@ -41,7 +41,9 @@ class Module(Struct, frozen=True, array_like=True):
     source: bytes
 
 
-class _PinnedLoader(SourceFileLoader):
+class PinnedLoader(SourceFileLoader):
+    """Loads a module from a given source, and never from cached bytecode."""
+
     def __init__(self, name: str, module: Module) -> None:
         super().__init__(name, module.path)
         self._source = module.source
@@ -65,7 +67,7 @@ class _PinningFinder(MetaPathFinder):
             if spec is None or not isinstance(spec.loader, SourceFileLoader) or not self._pin(name, spec.loader.path):
                 return spec
         module = self._modules[name]
-        return spec_from_file_location(name, module.path, loader=_PinnedLoader(name, module))
+        return spec_from_file_location(name, module.path, loader=PinnedLoader(name, module))
 
     def _pin(self, name: str, path: str) -> bool:
         """Record a module if it belongs to the operator, and return whether it was recorded."""

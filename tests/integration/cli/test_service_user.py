@@ -191,7 +191,7 @@ def test_root_of_an_installed_host_imports_no_module_of_a_policy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, table: str
 ) -> None:
     (tmp_path / "planted.py").write_text(f"open({str(tmp_path / 'marker')!r}, 'w').close()\nrun = print")
-    monkeypatch.setattr("replication.policy.file.policy.TMPFILES", tmp_path)
+    monkeypatch.setattr("replication.policy.root_code.TMPFILES", tmp_path)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     with pytest.raises(PolicyError, match="root does not run"):
         FilePolicy(parse_policy({str(tmp_path / "policy.toml"): table}))

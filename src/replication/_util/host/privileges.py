@@ -8,19 +8,54 @@ import os
 import pwd
 import re
 import resource
+import struct
 import sys
 import termios
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from replication._util.host.linux import KEYCTL_JOIN_SESSION_KEYRING, PR_SET_NO_NEW_PRIVS, SYS_KEYCTL
+from replication._util.host.linux import CLONE_NEWNS, KEYCTL_JOIN_SESSION_KEYRING, PR_SET_NO_NEW_PRIVS, SYS_KEYCTL
 from replication.errors import OperatorError
 
 _KEPT_VARIABLE: Final = re.compile(
     r"(?:ACP|GRPC|LC|SSL_CERT)_(?!.*TOKEN).*|COLORTERM|COLUMNS|LANG|NO_COLOR|PATH|TERM|TZ"
 )
 """The environment variables that survive a change of user. Root's other variables may hold secrets."""
+
+_SYS_MOUNT_SETATTR: Final = 442
+_SYS_LANDLOCK_CREATE_RULESET: Final = 444
+_SYS_LANDLOCK_RESTRICT_SELF: Final = 446
+
+
+def confine(writable: Sequence[Path]) -> bool:
+    """Make all but some directories read-only for this process of root and its children, as `ProtectSystem` does.
+
+    Returns:
+        Whether that was possible. It needs CAP_SYS_ADMIN and Linux 5.12.
+    """
+    libc = ctypes.CDLL(None)
+    bind, recursive, private = 0x1000, 0x4000, 0x40000  # MS_BIND, MS_REC and MS_PRIVATE
+
+    def set_read_only(path: Path, value: bool) -> int:
+        attributes = struct.pack("4Q", value, not value, 0, 0)  # MOUNT_ATTR_RDONLY is 1, and AT_RECURSIVE is 0x8000.
+        return int(libc.syscall(_SYS_MOUNT_SETATTR, -1, bytes(path), 0x8000, attributes, len(attributes)))
+
+    if (
+        libc.unshare(CLONE_NEWNS)
+        or libc.mount(None, b"/", None, recursive | private, None)
+        or any(libc.mount(bytes(path), bytes(path), None, bind | recursive, None) for path in writable)
+        or set_read_only(Path("/"), True)
+    ):
+        return False
+    for path in writable:
+        set_read_only(path, False)
+    # The user's other processes have writable mounts, which ptrace and /proc/PID/root would reach. Every Landlock
+    # ruleset closes both ways, so this one forbids only the creation of block devices. Some kernels lack Landlock.
+    if (ruleset := libc.syscall(_SYS_LANDLOCK_CREATE_RULESET, struct.pack("Q", 1 << 11), 8, 0)) >= 0:
+        libc.syscall(_SYS_LANDLOCK_RESTRICT_SELF, ruleset, 0)
+    return True
 
 
 def become(user: str, directory: Path = Path("/")) -> None:

@@ -15,6 +15,9 @@ STATE_DIR: Final = Path("/var/lib")
 TMPFILES: Final = Path("/etc/tmpfiles.d/acp.conf")
 """A file that exists only on a host that `deploy/systemd/install.sh` has prepared."""
 
+UNCONFINED: Final = "ACP_UNCONFINED"
+"""The variable that marks a command of root which runs as a service's user, but can write more than the service."""
+
 
 def notify_ready() -> None:
     """Tell systemd that this service has started, so that `systemctl start` returns. Without systemd, do nothing."""

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 from typing import Final
 
-from replication._util.host.systemd import STATE_DIR, TMPFILES
+from replication._util.host.systemd import STATE_DIR, TMPFILES, UNCONFINED
 from replication.errors import CallerError
 
 NODE_USER: Final = "acp"
@@ -21,6 +21,9 @@ SIGNING_USERS: Final = (NODE_USER, "acp-executor")
 
 USERS: Final = (*SIGNING_USERS, "acp-console", "acp-publish", "acp-notify", "acp-intake", SIDECAR_USER)
 """The users of the services that can call the cluster. A host's default service is the first that it runs."""
+
+POLICY_COMMANDS: Final = ("doctor", "join", "node run", "policy reload", "policy test")
+"""The commands that can load a policy's Python code as a service's user."""
 
 
 class RunAsService(Exception):  # noqa: N818  # It is no error.
@@ -38,6 +41,25 @@ def switch_to_owner(directory: Path) -> None:
     for user in (*USERS, "acp-issuer"):
         if path.is_relative_to(STATE_DIR / user) and TMPFILES.exists() and os.geteuid() == 0:
             raise RunAsService(user, path)
+
+
+def confine_command() -> None:
+    """Prepare root's process for a service's user, whose directory can have the code of a compromised service.
+
+    A command that loads policies can then write only to the services' state and to temporary files, like a unit. Any
+    other command, such as a backup, may write elsewhere, and therefore refuses to load a policy's Python code.
+    """
+    from tempfile import gettempdir
+
+    from typer.main import get_current_context  # type: ignore[attr-defined]
+
+    from replication._util.host.privileges import confine
+
+    context = get_current_context(silent=True)
+    command = context.command_path.removeprefix(f"{context.find_root().command_path} ") if context else ""
+    writable = [*STATE_DIR.glob("acp*"), Path(gettempdir()), *Path("/dev").glob("shm")]
+    if command not in POLICY_COMMANDS or not confine(writable):
+        os.environ[UNCONFINED] = "1"
 
 
 def switch_to_service(*users: str) -> None:

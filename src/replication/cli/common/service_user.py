@@ -19,6 +19,7 @@ from replication._util.files import atomic_write
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
 from replication._util.paths import UnsafePathError, open_descriptor, open_file, require_exclusive
+from replication.cli.common.host_service import confine_command
 from replication.cli.common.output import note
 from replication.cli.common.signals import exit_code_of, forwarding_signals
 
@@ -107,6 +108,7 @@ def continue_as(user: str, values: Mapping[str, Any], run: Callable[..., int]) -
         for path in (*scratch.path.iterdir(), scratch.path):  # The user gets the directory when root is done with it.
             shutil.chown(path, user)
         if (child := os.fork()) == 0:
+            confine_command()
             become(user, scratch.path)
             return run(**translated)
         with forwarding_signals(child):
