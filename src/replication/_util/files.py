@@ -35,7 +35,15 @@ from replication._util.ownership import (
     is_writable_by_others,
     owners,
 )
-from replication._util.paths import Place, locate, open_descriptor, open_file, read_bytes
+from replication._util.paths import (
+    Place,
+    UnsafePathError,
+    locate,
+    open_descriptor,
+    open_file,
+    read_bytes,
+    require_exclusive,
+)
 from replication._util.shell import shell_quote
 from replication.errors import OperatorError
 
@@ -152,6 +160,10 @@ def require_protected(node_dir: Path, *files: Path) -> None:
         for path in steps or [file]:
             if path.exists():
                 require_owned(path, is_unreachable=steps is not None and is_unreachable)
+    try:
+        require_exclusive(node_dir)
+    except UnsafePathError as error:
+        raise KeyFileError(f"{node_dir} cannot be used: {error.strerror}.") from error
 
 
 def _steps_inside(directory: Path, path: Path) -> list[Path] | None:

@@ -29,6 +29,7 @@ import typer
 from replication._util.files import MAX_PEM_BYTES, read_if_present, read_protected
 from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
+from replication._util.paths import read_bytes
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.node_options import NodeOptions
@@ -212,7 +213,7 @@ def _try_join(options: JoinOptions, run: Callable[[JoinOptions], CommandResult],
         if not waits:
             raise
         return _ChildResult({}, [], refusal=str(error))
-    return _ChildResult.of(result, (options.directory / "genesis.json").read_bytes().decode())
+    return _ChildResult.of(result, read_bytes(options.directory / "genesis.json").decode())
 
 
 def _publish_genesis(token: Token, cluster_id: str | None, raw: bytes) -> str:

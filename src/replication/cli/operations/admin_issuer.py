@@ -20,7 +20,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from replication._util.files import write_private
-from replication._util.paths import make_directory
+from replication._util.paths import make_directory, require_exclusive
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.enrollment.ca import fingerprints, is_ca_dir, wrap_write_errors
@@ -116,6 +116,7 @@ def create(
         return installed_host.create_issuer(
             plan, ca_dir, lambda directory, delegation: create_issuer(directory, plan, delegation, expires_ms, None, "")
         )
+    require_exclusive(issuer_dir)
     directory = IssuerDirectory(issuer_dir)
     administration.check_directories(directory, ca_dir)
     # A repeated command needs no delegation, so it still works after the root CA has been moved offline.

@@ -18,6 +18,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from replication._util.paths import require_exclusive
 from replication._util.shell import shell_quote
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.enrollment.pins import parse_pins
@@ -173,6 +174,7 @@ def join(
         )
     reject_options("no service is started with --dir", service=service, options=unit_options)
     switch_to_owner(directory)
+    require_exclusive(directory)
     result = run_join(options)
     return join_result(options, result, start_hint(directory, result.identity.role) if result.is_new else "")
 
