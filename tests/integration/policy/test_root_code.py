@@ -120,3 +120,10 @@ def test_root_runs_not_even_its_own_voter_for_the_node_of_another_user(base: Pat
     for name in ("node-2", "node-3", "node-4"):
         shutil.rmtree(base / "cluster" / name)
     assert_refused(base, acp(base, "doctor --dir cluster --timeout 1"), config)
+
+
+def test_root_copies_no_declared_file_of_another_user(base: Path) -> None:
+    (base / "policy" / "policy.toml").write_text(f'{POLICY}files = ["model.pickle"]\n')
+    (model := base / "policy" / "model.pickle").touch()
+    os.chown(model, OTHER, OTHER)
+    assert_refused(base, acp(base, "policy test policy"), model)
