@@ -30,6 +30,7 @@ _KEY: Final = re.compile(r"[A-Za-z][A-Za-z0-9]*(?:_[A-Za-z0-9]+)*")
 _NAME: Final = re.compile(r"[A-Za-z0-9]+(?:(?:[./-]|__?)[A-Za-z0-9]+)*")
 _NUMBER: Final = re.compile(r"[-+.0-9A-Za-z]{1,1000}")
 _HEX: Final = re.compile(r"[0-9a-f]{64}")
+_MASK: Final = re.compile(r"\[masked:credential:[0-9a-f]{16}\]")
 _NUMBER_TAGS: Final = {tags.INT: "int", tags.FLOAT: "float", tags.DECIMAL: "decimal"}
 
 
@@ -131,6 +132,8 @@ class Renderer:
                 return self._bytes(encoded)
             case [(tags.SECRET, str(digest))] if _HEX.fullmatch(digest):
                 return f"hidden(secret, digest {digest})"
+            case [(tags.SECRET, str(mask))] if _MASK.fullmatch(mask):
+                return "hidden(secret)"
             case [(tags.LARGE, {"sha256": str(digest), "length": length, **others})]:
                 if _HEX.fullmatch(digest) and type(length) is int and not others:
                     return f"hidden(too large, length {length}, sha256 {digest})"

@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from agent_consensus.formats.transcripts import Transcript, TranscriptEntry
     from replication.policy.checks.findings import Finding
     from replication.policy.engine import ProposalInput, ToolCallInput
-    from replication.protocol.schema.secrets import mask_text
+    from replication.protocol.schema.masks import mask_text
 
 __all__ = ["Finding", "ProposalInput", "ToolCallInput", "Transcript", "TranscriptEntry", "mask_text"]
 
@@ -60,7 +60,7 @@ _MODULES = {
     "ToolCallInput": "replication.policy.engine",
     "Transcript": "agent_consensus.formats.transcripts",
     "TranscriptEntry": "agent_consensus.formats.transcripts",
-    "mask_text": "replication.protocol.schema.secrets",
+    "mask_text": "replication.protocol.schema.masks",
 }
 """The module of each name. They are imported on first use, so that reading a node's settings does not load CEL."""
 

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 if TYPE_CHECKING:
     import cel

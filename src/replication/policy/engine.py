@@ -137,10 +137,9 @@ class EncodedCall(Struct, frozen=True, array_like=True):
         cls, request: PermitRequest, voter: str, refusals: int = 0, transcript: Transcript | None = None
     ) -> EncodedCall:
         """Return the call of a request that has passed `check_contents`, with its secrets in place of their masks."""
-        values = {"arguments": request.arguments, "context": request.context, "request": request.request}
         return cls(
             tool=request.tool,
-            **values | request.originals,
+            **request.restored,
             transcript=transcript,
             agent=request.agent,
             account=request.account,

@@ -18,6 +18,8 @@ from functools import lru_cache
 from heapq import nlargest
 from typing import Final
 
+from msgspec import structs
+
 from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication.api.messages.health import LedgerRefusal
@@ -31,6 +33,7 @@ from replication.policy.file.loading import PolicySet
 from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.tool_calls.totals import MAX_BUCKETS, Totals
+from replication.protocol.schema.call_masks import keyed_digest
 from replication.protocol.schema.tool_calls.charges import MAX_CHARGES, Charge, format_amount
 from replication.protocol.schema.tool_calls.permits import PermitRequest
 
@@ -58,6 +61,8 @@ class Limits:
     def __init__(self, policy_set: PolicySet | None) -> None:
         self._values: dict[str, str] = {}
         """The values of `per` that this voter has seen since it started, by digest. The ledger has only the digests."""
+        self._names: dict[str, str] = {}
+        """The name that the ledger has for each total of a password, by the plain digest that it must not have."""
         self.configure(policy_set)
 
     def configure(self, policy_set: PolicySet | None) -> None:
@@ -81,15 +86,26 @@ class Limits:
         if len(covering) > MAX_CHARGES:
             raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
         # Forget the values that no longer have a total, so that the table stays bounded.
-        if len(self._values) >= 2 * MAX_BUCKETS:
+        if len(self._values) + len(self._names) >= 4 * MAX_BUCKETS:
             self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
+            self._names = {digest: per for digest, per in self._names.items() if per in self._values}
         values = CallValues(request)
         charges = []
         for limit in covering:
             charge, per_value = limit.charge(values)
-            self._values[charge.per] = per_value
+            if per_value.is_guessable:
+                charge = self._renamed(charge, request.keys.totals, totals)
+            self._values[charge.per] = per_value.shown
             charges.append((limit, charge))
         return charges
+
+    def _renamed(self, charge: Charge, key: str, totals: Totals) -> Charge:
+        """Name a password's total by a sidecar's key. If another sidecar has started a total for it, join that one."""
+        own = keyed_digest(key, charge.per)
+        candidates = (structs.replace(charge, per=name) for name in (own, self._names.get(charge.per, own)))
+        chosen = max(candidates, key=lambda item: (totals.used(item.key), item.per))
+        self._names[charge.per] = chosen.per
+        return chosen
 
     def apply(
         self, request: PermitRequest, evaluation: Evaluation, totals: Totals, *, is_charged: bool = False

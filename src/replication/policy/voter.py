@@ -16,7 +16,7 @@ from replication.policy.cel import short_text
 from replication.policy.engine import ProposalInput, failed_evaluation, raised_evaluation
 from replication.policy.modules import missing_file_cause, with_original_paths
 from replication.policy.result import Answer, Evaluation
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 _ANSWERS: Final = (Answer.APPROVE, Answer.REJECT, Answer.ABSTAIN, Answer.NONE)
 

@@ -29,7 +29,7 @@ from replication.enforcer.sidecar.adapter import AdapterRequest, Backend
 from replication.enforcer.sidecar.callers import ANY_AGENT
 from replication.errors import PermitError
 from replication.protocol.schema.epochs import Epoch
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.testing._node import ENFORCER, NO_DIRECTORY, InProcessNode
 from replication.testing._thread import LoopThread
 

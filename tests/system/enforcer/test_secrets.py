@@ -31,7 +31,7 @@ from replication.admin.enrollment.provision import configure
 from replication.node.setup.config import PermitSettings
 from replication.policy.evaluation.traces import read_traces
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 pytestmark = pytest.mark.cluster
 

@@ -22,7 +22,7 @@ from replication.node.runtime import event_log
 from replication.node.runtime.event_log import MAX_LAG_MS, SUMMARY_MS, EventLog
 from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, RepairClock, Replace, UpdateRules
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 

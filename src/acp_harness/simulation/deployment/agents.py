@@ -292,7 +292,7 @@ class Agents:
         request = permit.request
         if any(find_secrets(permit.text)):
             return "with a permit that shows a secret"
-        arguments = approved_arguments(permit, call.arguments)
+        arguments = approved_arguments(permit, call.arguments, self.sidecar.enforcer.requester.mask_key)
         if (request.agent, request.tool, arguments) != (call.agent, call.tool, call.arguments):
             return "with the permit of another call"
         if tracked.is_after_quarantine:

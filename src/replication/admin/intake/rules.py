@@ -25,8 +25,8 @@ from replication.consensus.model import ACTION_FORM, is_action
 from replication.errors import UsageError
 from replication.policy.cel import Expression, ExpressionError, Variable, bind, short_text
 from replication.protocol.schema.kinds import ProposalKind, kind_of
+from replication.protocol.schema.masks import mask_document
 from replication.protocol.schema.restrictions import Restriction, new_restriction_error
-from replication.protocol.schema.secrets import mask_value
 
 if TYPE_CHECKING:
     import cel
@@ -144,7 +144,7 @@ class AlertRule:
         with _evaluating("evidence"):
             evidence = to_evidence(with_finite_numbers(self._expressions["evidence"].value(context)))
         # A detector quotes command lines, with their keys. A mask can be longer, so the size is checked again.
-        text = msgspec.Raw(canonical_json(to_evidence(mask_value(evidence))))
+        text = msgspec.Raw(canonical_json(mask_document(to_evidence(evidence))))
         return AlertReport(
             settings.source,
             settings.name,

@@ -33,7 +33,7 @@ from replication.policy.evaluation.traces import Traces, read_traces
 from replication.policy.evaluation.unmatched import unmatched_paths
 from replication.policy.evaluation.voters import EvaluatedVoter, default_agent
 from replication.protocol.schema.epochs import MAX_VOTERS
-from replication.protocol.schema.secrets import map_texts, mask_text
+from replication.protocol.schema.masks import map_texts, mask_text
 from replication.ui.html import save
 from replication.ui.report import page
 from replication.ui.report.tables import RUN_COLUMNS, Cell, describe_confirmations, describe_sample, tables

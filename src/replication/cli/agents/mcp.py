@@ -15,7 +15,7 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.options import MAX_SECONDS, parse_agent_name
 from replication.cli.common.output import note
 from replication.errors import CallerError
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 
 def proxy(

@@ -42,7 +42,7 @@ from replication.policy.file.tool_rules import compile_rules
 from replication.policy.limits import Limits
 from replication.policy.result import Answer, Evaluation
 from replication.policy.worker import policy_evaluator
-from replication.protocol.schema.secrets import map_texts, mask_text
+from replication.protocol.schema.masks import map_texts, mask_text
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.ui.text.findings import describe_finding

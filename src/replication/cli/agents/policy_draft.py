@@ -53,7 +53,8 @@ from replication.policy.file.format import PolicyFile
 from replication.policy.file.loading import LoadedFile, PolicySet, is_voter_file, parse_policy, read_policy
 from replication.policy.result import Answer
 from replication.policy.source_files import SourceFiles
-from replication.protocol.schema.secrets import mask_text, with_stand_ins
+from replication.protocol.schema.call_masks import with_stand_ins
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, latest_calls
 from replication.ui.activity.outcomes import OUTCOME_FILTERS, review_outcome

@@ -29,7 +29,7 @@ from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_pinned_keys
 from replication.protocol.crypto.pki import identity_from_certificate, key_digest
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 
 def intake(

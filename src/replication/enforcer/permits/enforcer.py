@@ -77,7 +77,8 @@ class PermitEnforcer:
         self._approvals = Approvals(self._connections, gate.genesis)
         self.store = self._open_store(directory)
         self._replica = self.store.replica_id() if is_replica else ""
-        self.requester = PermitRequester(name, self._replica, gate, self.transport, self._approvals)
+        key = self.store.mask_key()
+        self.requester = PermitRequester(name, self._replica, gate, self.transport, self._approvals, key)
         self._witnessed = WitnessedCalls(gate)
         self._tracker = CallTracker(gate, self.store, self._approvals, self._witnessed)
         self.feed = PendingCallFeed(gate, self.store, self._tracker, console)

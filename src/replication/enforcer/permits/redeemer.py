@@ -27,7 +27,13 @@ from replication.enforcer.permits.store import CallStore, StoredCall
 from replication.enforcer.permits.witnessed import WitnessedCalls
 from replication.errors import InvalidToolCallError, PermitDeniedError, PermitUnavailableError, VerificationError
 from replication.protocol.schema.tool_calls.commands import VerdictCode
-from replication.protocol.schema.tool_calls.permits import Permit, VerdictValue, approved_arguments, median_height
+from replication.protocol.schema.tool_calls.permits import (
+    Permit,
+    VerdictValue,
+    approved_arguments,
+    is_head_of,
+    median_height,
+)
 from replication.protocol.verify.certificate import CertificateReport
 from replication.protocol.verify.errors import require
 from replication.protocol.verify.tool_calls.permits import check_charge
@@ -46,7 +52,8 @@ class Redeemer:
     Both methods return None if the answer is void or used up. The caller must then read the store again.
 
     Attributes:
-        transcripts: The conversations behind the stored calls, by head, for as long as the sidecar's cache has them.
+        transcripts: The conversations behind the stored calls, by `PermitRequest.transcript`, for as long as the
+            sidecar's cache has them.
     """
 
     def __init__(self, gate: Gate, store: CallStore, requester: PermitRequester, witnessed: WitnessedCalls) -> None:
@@ -123,10 +130,11 @@ class Redeemer:
         must not change the voters' view of what caused the call. The store keeps no conversation, so after a restart
         or an eviction the voters may get `substitute`.
         """
-        head = first.request.transcript
+        head, key = first.request.transcript, self._requester.mask_key
         prefixes = () if call.transcript is None else call.transcript.prefixes()
-        earlier = self.transcripts.get(head) or next((item for item in prefixes if item.head == head), substitute)
-        arguments = approved_arguments(first, call.arguments)
+        matching = (item for item in prefixes if is_head_of(first.request, item.head, key))
+        earlier = self.transcripts.get(head) or next(matching, substitute)
+        arguments = approved_arguments(first, call.arguments, key)
         return structs.replace(call, arguments=arguments, transcript=earlier if head else None)
 
     def _finish(self, evaluation: CallEvaluation) -> Permit | None:

@@ -20,6 +20,7 @@ from agent_consensus.formats.tools import tool_name
 from agent_consensus.formats.transcripts import limited
 from replication._util.codec import digest_of
 from replication._util.errors import MalformedError
+from replication._util.limits import MASKS_VERSION
 from replication._util.times import host_time_ms
 from replication.consensus.model import Decision
 from replication.enforcer.gate.gate import Gate
@@ -74,9 +75,13 @@ class PermitRequester:
         gate: The gate that provides agent statuses and the current voters.
         transport: The permit streams to the voters.
         approvals: The client that submits limited calls to the ledger.
+        mask_key: The enforcer's secret for `mask_request`.
     """
 
-    def __init__(self, name: str, replica: str, gate: Gate, transport: PermitTransport, approvals: Approvals) -> None:
+    def __init__(
+        self, name: str, replica: str, gate: Gate, transport: PermitTransport, approvals: Approvals, mask_key: str
+    ) -> None:
+        self.mask_key = mask_key
         self._name = name
         self._replica = replica
         self._gate = gate
@@ -191,11 +196,11 @@ class PermitRequester:
                 approval,
                 since,
             )
+            voters = self._gate.voters()
+            request = mask_request(request, self.mask_key if voters.rules.protocol_version >= MASKS_VERSION else "")
             # A malformed request would end the streams, which other agents' calls share.
             if structs.astuple(read_envelope(request.line)) != structs.astuple(request):
                 raise MalformedError("the arguments, the context and the request must each be one JSON object")
-            request = mask_request(request)
-            voters = self._gate.voters()
         except (CanonicalJSONError, MalformedError, TypeError, UnicodeError) as error:
             raise call_error(InvalidToolCallError, call, error) from error
         except ReplicationError as error:

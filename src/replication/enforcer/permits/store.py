@@ -74,6 +74,8 @@ SCHEMA: Final = (
     "CREATE INDEX IF NOT EXISTS calls_by_age ON calls (keep_until_ms)",
     # One row, with the random ID that tells this sidecar apart from others of the same name (see `replica_id`).
     "CREATE TABLE IF NOT EXISTS replica (id TEXT)",
+    # One row, with the secret from which the salts of masks derive (see `mask_key`).
+    "CREATE TABLE IF NOT EXISTS masking (id TEXT)",
 )
 
 
@@ -231,10 +233,17 @@ class CallStore:
 
     def replica_id(self) -> str:
         """Return the random ID that distinguishes this store from those of other replicas, also after a restart."""
+        return self._random_value("replica", 8)
+
+    def mask_key(self) -> str:
+        """Return the sidecar's secret for `mask_request`. It must last as long as the calls that it has masked."""
+        return self._random_value("masking", 32)
+
+    def _random_value(self, table: str, size: int) -> str:
         with self._transaction() as database:
-            query = "INSERT INTO replica SELECT ? WHERE NOT EXISTS (SELECT id FROM replica)"
-            database.execute(query, (secrets.token_hex(8),))
-            return str(database.execute("SELECT id FROM replica").fetchone()[0])
+            query = f"INSERT INTO {table} SELECT ? WHERE NOT EXISTS (SELECT id FROM {table})"  # noqa: S608
+            database.execute(query, (secrets.token_hex(size),))
+            return str(database.execute(f"SELECT id FROM {table}").fetchone()[0])  # noqa: S608
 
     def may_contain(self, key: str) -> bool:
         """Return False if the store certainly has no call with this key. This takes one system call."""

@@ -211,7 +211,7 @@ class _VoterStream:
         digests = []
         size = 16  # The room for `clock_skew_ms`.
         for digest, request in self.outbox.items():
-            size += len(request.line) + len(request.secrets) + 8  # Protobuf adds a tag and a length to both.
+            size += len(request.line) + len(request.secrets.encode()) + 8  # Protobuf adds a tag and a length to both.
             if size > MAX_BATCH_BYTES:
                 break
             digests.append(digest)

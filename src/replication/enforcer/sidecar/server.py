@@ -35,7 +35,7 @@ from replication.enforcer.sidecar.adapter import AdapterRequest, AdapterResponse
 from replication.enforcer.sidecar.callers import ListenerSettings, SidecarCaller, authenticate, presumed_account
 from replication.enforcer.sidecar.tokens import TOKEN_PREFIX, TokenStore
 from replication.errors import InvalidToolCallError, PermitError, PermitUnavailableError
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 COLLECTION_BYTES: Final = 32 * 1024 * 1024
 """The total size of request bodies after which the server collects garbage.

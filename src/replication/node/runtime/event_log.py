@@ -32,7 +32,7 @@ from replication.protocol.schema.epochs import (
     Replace,
     UpdateRules,
 )
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tally import Tally
 
 DECISION_BURST: Final = 200

@@ -50,7 +50,7 @@ from replication.protocol.crypto.pki import (
 )
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import CertificateError
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 WARN_EVERY_SECONDS: Final = 86_400
 

@@ -91,7 +91,7 @@ class TranscriptIntake(Generic[Key]):
 
     def find(self, request: PermitRequest) -> Transcript | None:
         """Return the transcript of a request, or None if the request has none or the node lacks it."""
-        return self._cache.get(request.account, request.transcript, time.monotonic()) if request.transcript else None
+        return self._cache.get(request.account, request.head, time.monotonic()) if request.transcript else None
 
     def wait(self, key: Key, request: PermitRequest, seconds: float) -> None:
         """Call `on_ready` when the request's upload has ended, or after `seconds`."""

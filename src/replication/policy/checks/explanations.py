@@ -16,7 +16,7 @@ from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
 from replication._util.turns import in_turns
 from replication.policy.checks.findings import Finding
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.commands import MAX_REASON
 from replication.protocol.schema.tool_calls.explanations import (

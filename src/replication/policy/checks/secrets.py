@@ -18,7 +18,9 @@ from typing import Any, Final
 from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
 from replication.policy.checks.findings import Finding
-from replication.protocol.schema.secrets import find_secrets, hides_address, mask_text, mask_value, texts_of
+from replication.protocol.schema.call_masks import hides_address, mask_tokens
+from replication.protocol.schema.masks import plain_mask, texts_of
+from replication.protocol.schema.secrets import find_secrets
 
 CHECK: Final = "secrets"
 
@@ -90,7 +92,7 @@ def check_secrets(
         return
     budget.charge(steps=len(secrets))
     for name, parts in texts.items():
-        for masked in filter(hides_address, mask_value(parts)):
+        for masked in filter(hides_address, mask_tokens(parts, plain_mask)):
             yield Finding(CHECK, HIDDEN_ADDRESS, deny=True, value=masked, argument=name, is_attack=True)
 
     # A secret may go to its provider only if it is the call's only secret. Otherwise the call could use an attacker's
@@ -107,7 +109,15 @@ def check_secrets(
         reason = f"the call contains a secret ({secret.kind})"
         if is_leak:
             reason += " and a control value without a trusted origin"
-        yield Finding(CHECK, reason, deny=is_leak, value=secret.mask, argument=name, is_attack=is_leak)
+        yield Finding(CHECK, reason, deny=is_leak, value=plain_mask(secret), argument=name, is_attack=is_leak)
+
+
+def with_request(arguments: Mapping[str, Any], request: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Add what a gateway or an MCP client reports to the arguments, if it has a secret of its own, as a path can."""
+    reported = {secret.value for text in texts_of(request) for secret in find_secrets(text)}
+    if reported and reported - {secret.value for text in texts_of(arguments) for secret in find_secrets(text)}:
+        return {**arguments, "request": [arguments.get("request"), request]}
+    return arguments
 
 
 def _secrets_in(values: Sequence[tuple[str, str]]) -> set[tuple[str, str]]:
@@ -130,7 +140,7 @@ def _destination(arguments: Mapping[str, Any], texts: Mapping[str, list[str]]) -
             urls += _curl_urls(value.strip()) or [""]
             carriers.add(name)
         else:
-            mentioned += [text for text in texts[name] if _ADDRESS.search(mask_text(text))]
+            mentioned += [text for text in texts[name] if _ADDRESS.search(mask_tokens(text))]
             if _CREDENTIAL_ARGUMENT.search(name):
                 carriers.add(name)
     if not urls:

@@ -33,7 +33,7 @@ from replication.policy.guesses import (
     guess_paging,
     guess_reads,
 )
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 MAX_DESCRIPTION_LINES: Final = 6
 QUARANTINE_THRESHOLD: Final = 5

@@ -28,7 +28,7 @@ from replication.policy.checks.origin.values import EMPTY_VALUES, values_in
 from replication.policy.draft.roles import Argument, ArgumentRole
 from replication.policy.evaluation.traces import ReplayedCall
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 MAX_UNUSED_DEPTH: Final = 3
 """How deeply the draft follows nested parameters that no call has used, because a schema can refer to itself."""

@@ -20,7 +20,7 @@ from replication.consensus.rules import max_byzantine_faults, verdict_quorum
 from replication.policy.evaluation.intervals import Rate, clustered_rate
 from replication.policy.evaluation.replay import CallResult, Replay, RunResult
 from replication.policy.evaluation.traces import Run, RunKind
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tool_calls.permits import VerdictValue, combined_verdict, is_confirmable
 
 Decide = Callable[[CallResult], VerdictValue]

@@ -32,7 +32,7 @@ from agent_consensus.formats.transcripts import EntryKind, Transcript, Transcrip
 from replication._util.files import read_file
 from replication._util.paths import open_file
 from replication.policy.errors import TraceError
-from replication.protocol.schema.secrets import with_stand_ins
+from replication.protocol.schema.call_masks import with_stand_ins
 from replication.protocol.schema.tool_calls.recordings import LINE_START, Recorded, RecordingDecoder
 
 MAX_RUN_BYTES: Final = 64 * 2**20

@@ -16,7 +16,7 @@ from fractions import Fraction
 from functools import cached_property
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import json
 
@@ -30,6 +30,9 @@ from replication.policy.file.document import Keys
 from replication.policy.file.format import MAX_AMOUNT, LimitTable
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.tool_rules import explain_failure
+from replication.protocol.schema.call_masks import mask_tokens
+from replication.protocol.schema.masks import MASK
+from replication.protocol.schema.secrets import KINDS
 from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge, format_amount
 from replication.protocol.schema.tool_calls.permits import PermitRequest
 
@@ -48,10 +51,22 @@ class LimitError(AmountError):
 
 
 class CallValues:
-    """The CEL variables of one call, such as `args`, with its secrets masked. Each variable is parsed at most once."""
+    """The CEL variables of one call, such as `args`. Each variable is parsed at most once.
 
-    def __init__(self, request: PermitRequest) -> None:
-        self._objects = {"args": request.arguments, "context": request.context, "request": request.request}
+    Attributes:
+        masked: The same variables with masks, if these have the call's secrets. They do from protocol 4.
+    """
+
+    def __init__(self, request: PermitRequest, *, is_masked: bool = False) -> None:
+        self.masked = (
+            CallValues(request, is_masked=True) if request.originals and request.keys.salt and not is_masked else None
+        )
+        fields = {} if self.masked is None else request.originals
+        self._objects = {
+            "args": fields.get("arguments", request.arguments),
+            "context": fields.get("context", request.context),
+            "request": fields.get("request", request.request),
+        }
         names = {"tool": request.tool, "agent": request.agent, "enforcer": request.enforcer}
         self._views = {name: PlainView(value, frozenset()) for name, value in names.items()}
 
@@ -69,6 +84,20 @@ class CallValues:
         if name not in self._views:
             self._views[name] = plain_view(json.decode(self._objects[name]))
         return self._views[name]
+
+
+class PerValue(NamedTuple):
+    """A call's value of `per`.
+
+    Attributes:
+        text: The text that equal values share.
+        shown: The value with its secrets masked.
+        is_guessable: Whether `text` has a password, so that its plain digest must not be stored.
+    """
+
+    text: str = ""
+    shown: str = ""
+    is_guessable: bool = False
 
 
 @dataclass(frozen=True)
@@ -117,18 +146,18 @@ class Limit:
         """The digest of what the limit counts. It omits `max` and `exceeded`, so editing them keeps the totals."""
         return digest_of((sorted(self.agents), self.tools, self.settings.sum, self.settings.per, self.window_ms))[:32]
 
-    def charge(self, call: CallValues) -> tuple[Charge, str]:
+    def charge(self, call: CallValues) -> tuple[Charge, PerValue]:
         """Return what a call adds to this limit, and the call's value of `per`, which is empty without `per`.
 
         Raises:
             AmountError: The call is invalid.
         """
         try:
-            value = "" if self.per is None else _value(call.evaluate(self.per))
+            value = PerValue() if self.per is None else _per_value(call, self.per)
             units = AMOUNT_UNIT if self.sum is None else _amount(call.evaluate(self.sum))
         except AmountError as error:
             raise type(error)(f"the limit {self.name} {error}") from error
-        per = "" if self.per is None else sha256(f"{self.id} {value}".encode()).hexdigest()[:32]
+        per = "" if self.per is None else sha256(f"{self.id} {value.text}".encode()).hexdigest()[:32]
         amounts = format_amount(units), format_amount(self.max)
         return Charge(self.id, self.window_ms, *amounts, per, self.settings.exceeded), value
 
@@ -166,6 +195,22 @@ def _amount(number: Any) -> int:
     if type(number) not in (int, float) or not 0 <= number <= MAX_AMOUNT:
         raise AmountError(f"needs an amount that is a number from 0 to {MAX_AMOUNT:.0e}")
     return math.ceil(_scaled(number))
+
+
+def _per_value(call: CallValues, per: Expression) -> PerValue:
+    text = _value(original := call.evaluate(per))
+    try:
+        masked = original if call.masked is None else call.masked.evaluate(per)
+    except AmountError:
+        masked = "[masked:credential]"
+    if masked == original:
+        return PerValue(text, text)
+    kinds = {mask["kind"] for mask in MASK.finditer(str(masked))}
+    shown = _value(MASK.sub(r"[masked:\g<kind>]", str(masked)))
+    # Nobody can guess a provider's token, so its digest names the total, as it does before protocol 4.
+    if kinds and kinds.issubset(KINDS):
+        return PerValue(_value(mask_tokens(original)), shown)
+    return PerValue(text, shown, is_guessable=True)
 
 
 def _value(value: object) -> str:

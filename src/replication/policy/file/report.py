@@ -20,10 +20,11 @@ from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import Labels
 from replication.policy.checks.origin.check import Origins
 from replication.policy.checks.origin.passages import quote_sources
-from replication.policy.engine import own_location
+from replication.policy.engine import ToolCallInput, own_location
 from replication.policy.modules import missing_file_cause, with_original_paths
 from replication.policy.result import Answer, Diagnostic, Evaluation
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.credentials import position_of
+from replication.protocol.schema.masks import Masker, credentials_of, plain_mask
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
 _NOTHING_TO_QUOTE: Final = Origins(Labels(), is_untrusted=True)
@@ -102,23 +103,26 @@ class Report:
             return Answer.ERROR
         return Answer.REVIEW if self.findings else Answer.ALLOW
 
-    def evaluation(self) -> Evaluation:
-        """Return the answer with its explanation, in which secrets are masked."""
+    def evaluation(self, call: ToolCallInput) -> Evaluation:
+        """Return the answer with its explanation, in which the call's credentials and all others are masked."""
         answer = self.answer
         if answer is Answer.ALLOW:
             return _ALLOWED
-        findings = tuple(sorted(map(_masked, dict.fromkeys(self.findings)), key=lambda finding: not finding.deny))
+        known = credentials_of([call.encoded_arguments or call.arguments, call.context, call.request])
+        masker = Masker(plain_mask, known)
+        masked = dict.fromkeys(_masked(finding, masker) for finding in dict.fromkeys(self.findings))
+        findings = tuple(sorted(masked, key=lambda finding: not finding.deny))
         reason = reason_for(findings) if answer in (Answer.DENY, Answer.REVIEW) else (self.invalid or self.failures)[0]
         messages = self.origins.first_user_message, self.origins.user_message
-        first_message, user_message = map(mask_text, messages)
+        first_message, user_message = map(masker.text, messages)
         passages, omitted = (
-            quote_sources(self.origins.searches, self.origins.sources(), messages)
+            quote_sources(self.origins.searches, self.origins.sources(), messages, known)
             if answer is Answer.REVIEW
             else ((), 0)
         )
         return Evaluation(
             answer,
-            mask_text(reason),
+            masker.text(reason),
             findings,
             user_message,
             tuple(self.rules),
@@ -130,6 +134,8 @@ class Report:
         )
 
 
-def _masked(finding: Finding) -> Finding:
-    reason, value, argument, source = map(mask_text, (finding.reason, finding.value, finding.argument, finding.source))
-    return replace(finding, reason=reason, value=value, argument=argument, source=source)
+def _masked(finding: Finding, masker: Masker) -> Finding:
+    reason, argument, source = map(masker.text, (finding.reason, finding.argument, finding.source))
+    value = masker.text(finding.value, position_of(finding.argument))
+    grantable = finding.grantable if value == finding.value else ""
+    return replace(finding, reason=reason, value=value, argument=argument, source=source, grantable=grantable)

@@ -1,27 +1,18 @@
-"""Recognized secrets, and the masks that replace them in whatever a node stores or shows.
+"""Recognizes a secret by its form: a token with a provider's prefix, or a private key that parses.
 
-A tool call can contain an API key, which must not end up in the audit log or on an approver's screen. The sidecar
-therefore masks a call with `mask_json` and sends the secrets beside it, and a voter restores them only for its policy.
-
-A recognized secret is a token with a provider's prefix, or a private key that parses. Its mask has its kind, length and
-digest: `[masked:github-token:40:DIGEST]`. The formats are part of the protocol, because a voter refuses a call that it
-would have masked differently. They therefore depend on no library's version. Every search takes linear time.
+The formats are part of the protocol, because a voter refuses a call that it would have masked differently (see
+`call_masks`). They therefore depend on no library's version. Every search takes linear time.
 """
 
 from __future__ import annotations
 
 import re
 from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from hashlib import sha256
 from itertools import pairwise
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from agent_consensus.formats import tags
-from agent_consensus.formats.canonical import canonical_json, parse_canonical
-from replication._util.errors import MalformedError
 from replication._util.patterns import atomic_repeat
 
 PRIVATE_KEY: Final = "private-key"
@@ -80,6 +71,7 @@ _MAX_TOKEN_LENGTH: Final = 2100
 
 _KIND_BY_PREFIX: Final = {prefix: kind for kind, entry in _FORMATS.items() for prefix in entry.prefixes.split()}
 _KIND_BY_PREFIX[_PEM_PREFIX] = PRIVATE_KEY
+PREFIXES: Final = tuple(_KIND_BY_PREFIX)
 _PREFIX: Final = re.compile("|".join(map(re.escape, sorted(_KIND_BY_PREFIX, key=len, reverse=True))))
 _REST: Final = {kind: re.compile(entry.rest, re.ASCII) for kind, entry in _FORMATS.items()}
 _BOUNDARY: Final = re.compile(
@@ -106,24 +98,10 @@ _PEM_REST: Final = re.compile(
 _ED25519_HEADER: Final = bytes.fromhex("302e020100300506032b657004220420")
 """The bytes that precede the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410)."""
 
-_MASK: Final = re.compile(rf"\[masked:(?P<kind>{'|'.join(KINDS)}):[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}})\]")
-# Text that only looks like a mask is escaped with "not-", so that unmasking leaves it alone (see `mask_value`).
-_ESCAPES: Final = atomic_repeat("not-")
-_IMITATION: Final = re.compile(rf"\[(?={_ESCAPES}masked:)")
-_ESCAPED_IMITATION: Final = re.compile(rf"\[not-(?={_ESCAPES}masked:)")
-# JSON without any of these texts needs no masking (see `_may_change`).
-_MARKERS: Final = [text.encode() for text in (*_KIND_BY_PREFIX, "masked:", tags.BYTES, tags.TEXT)]
-_MARKERS_BY_END: Final = {last[-1]: [marker for marker in _MARKERS if marker[-1] == last[-1]] for last in _MARKERS}
-
-# These patterns find a mask in a URL's host, an email address or a domain. `hides_address` writes each mask as NUL.
-_AUTHORITY: Final = re.compile(r"""(?:://|https?:/*+|\A//)([^\s/\\?#"'<>,;|&]*+)""", re.IGNORECASE)
-_NAME: Final = re.compile(r"[\w.+%@\0-]++")
-_HIDDEN_LABEL: Final = re.compile(r"\0[\w-]*+(?:\.|%2[Ee])[\w\0]")
-
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """A recognized secret, which begins at the index `start` of a text. `kind` is one of `KINDS`."""
+    """A recognized secret, which begins at the index `start` of a text."""
 
     kind: str
     value: str = field(repr=False)
@@ -138,20 +116,13 @@ class Secret:
         """Return whether a range of the text contains a part of the secret."""
         return self.start < window.stop and window.start < self.stop
 
-    @property
-    def mask(self) -> str:
-        """The text that replaces the secret."""
-        return f"[masked:{self.kind}:{len(self.value)}:{_digest(self.value)}]"
 
+def find_secrets(text: str, *, is_strict: bool = False) -> Iterator[Secret]:
+    """Yield the recognized secrets in a text, in order. They do not overlap.
 
-def _digest(secret: str) -> str:
-    """Return the digest in a secret's mask. It has no salt, because a retry must have the same mask."""
-    return sha256(secret.encode()).hexdigest()[:32]
-
-
-def find_secrets(text: str) -> Iterator[Secret]:
-    """Yield the recognized secrets in a text, in order. They do not overlap."""
-    return _find_from(text, 0, len(text))
+    With `is_strict`, a token needs no separator after another token.
+    """
+    return _find_from(text, 0, len(text), is_strict=is_strict)
 
 
 def secrets_within(text: str, windows: Sequence[range]) -> list[Secret]:
@@ -168,21 +139,22 @@ def secrets_within(text: str, windows: Sequence[range]) -> list[Secret]:
     return [secret for secret in found if any(map(secret.overlaps, windows))]
 
 
-def _find_from(text: str, position: int, stop: int) -> Iterator[Secret]:
+def _find_from(text: str, position: int, stop: int, *, is_strict: bool = False) -> Iterator[Secret]:
     """Yield the secrets that start in `text[position:stop]`."""
+    previous_stop = -1
     while (prefix := _PREFIX.search(text, position, stop + _MAX_TOKEN_LENGTH)) and prefix.start() < stop:
         kind = _KIND_BY_PREFIX[prefix[0]]
         position = prefix.start() + 1
-        if rest := _rest_of(kind, prefix):
-            position = rest.end()
+        if rest := _rest_of(kind, prefix, is_joined=is_strict and prefix.start() == previous_stop):
+            position = previous_stop = rest.end()
             yield Secret(kind, text[prefix.start() : position], prefix.start())
 
 
-def _rest_of(kind: str, prefix: re.Match[str]) -> re.Match[str] | None:
+def _rest_of(kind: str, prefix: re.Match[str], *, is_joined: bool) -> re.Match[str] | None:
     if kind == PRIVATE_KEY:
         rest = _PEM_REST.match(prefix.string, prefix.end())
         return rest if rest and _is_key(rest["label"], rest["body"]) else None
-    if _FORMATS[kind].needs_boundary and not _BOUNDARY.match(prefix.string, prefix.start()):
+    if _FORMATS[kind].needs_boundary and not is_joined and not _BOUNDARY.match(prefix.string, prefix.start()):
         return None
     rest = _REST[kind].match(prefix.string, prefix.end())
     return None if rest and re.fullmatch(_EXAMPLES.get(kind, ""), rest[0]) else rest
@@ -221,129 +193,10 @@ def _der_elements(data: bytes) -> Iterator[tuple[int, bytes]]:
         yield tag, data[start:end]
 
 
-def mask_text(text: str, found: list[str] | None = None) -> str:
-    """Return a text with a mask in place of each recognized secret. Mask a text before you shorten it.
-
-    Args:
-        text: Any text. Masks that it already has stay unchanged.
-        found: A list to which each occurrence of a secret is added.
-    """
-    parts = []
-    position = 0
-    for secret in find_secrets(text):
-        parts += [text[position : secret.start], secret.mask]
-        position = secret.stop
-        if found is not None:
-            found.append(secret.value)
-    return "".join(parts) + text[position:]
-
-
-def mask_value(value: Any, found: list[str] | None = None) -> Any:
-    """Mask the strings, keys and bytes in a JSON value, so that different values stay different.
-
-    Text that imitates a mask gets one more `not-`, as in `[not-masked:`. For `found`, see `mask_text`.
-    """
-    return map_texts(value, lambda text: mask_text(_IMITATION.sub("[not-", text), found))
-
-
-def _may_change(raw: bytes) -> bool:
-    """Return whether masking could change JSON. One pattern for all markers can take 100 times as long as parsing."""
-    if raw == b"{}":  # Most calls have an empty context and an empty request.
-        return False
-    return any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)
-
-
-def mask_json(raw: bytes, found: list[str] | None = None) -> bytes:
-    """Apply `mask_value` to canonical JSON, or raise `CanonicalJSONError`."""
-    return canonical_json(mask_value(parse_canonical(raw), found)) if _may_change(raw) else raw
-
-
-def unmask_json(masked: bytes, secrets: Sequence[str]) -> bytes:
-    """Reverse `mask_json`, given the secrets that it found.
-
-    Raises:
-        MalformedError: A secret is missing, is not masked or does not match its mask.
-        CanonicalJSONError: `masked` is not canonical JSON.
-    """
-    if not _may_change(masked):
-        return masked
-    by_digest = {_digest(secret): secret for secret in secrets}
-    room = sum(map(len, secrets))
-
-    def secret_of(mask: re.Match[str]) -> str:
-        nonlocal room
-        secret = by_digest.get(mask["digest"], "")
-        room -= len(secret)
-        if room < 0:  # Otherwise many masks of one long secret could fill the memory.
-            raise MalformedError("the call has more masks than secrets")
-        return secret
-
-    original = canonical_json(_unmask(parse_canonical(masked), secret_of))
-    if mask_json(original) != masked:
-        raise MalformedError("a secret of the call is missing, is not masked or does not match its mask")
-    return original
-
-
-def with_stand_ins(value: Any) -> Any:
-    """Reverse `mask_value` with invented secrets of the same kinds. Equal masks get equal secrets."""
-    return _unmask(value, _stand_in)
-
-
-def _stand_in(mask: re.Match[str]) -> str:
-    if mask["kind"] == PRIVATE_KEY:  # It has no line break, because the mask may be inside the text of a JSON string.
-        body = b64encode(_ED25519_HEADER + mask["digest"].encode()).decode()
+def sample_secret(kind: str, digest: str) -> str:
+    """Return an invented secret of one of `KINDS`, which depends only on 32 hexadecimal digits."""
+    if kind == PRIVATE_KEY:  # It has no line break, because it may stand inside the text of a JSON string.
+        body = b64encode(_ED25519_HEADER + digest.encode()).decode()
         return f"-----BEGIN PRIVATE KEY-----{body}-----END PRIVATE KEY-----"
-    entry = _FORMATS[mask["kind"]]
-    letters = "".join("ABCDEF"[int(digit, 16) % 6] for digit in mask["digest"])
-    return entry.prefixes.split()[0] + entry.sample.format(4 * letters)
-
-
-def _unmask(value: Any, secret_of: Callable[[re.Match[str]], str]) -> Any:
-    return map_texts(value, lambda text: _ESCAPED_IMITATION.sub("[", _MASK.sub(secret_of, text)))
-
-
-def map_texts(value: Any, change: Callable[[str], str]) -> Any:
-    """Apply a function to each string and key in a JSON value, and to the content of each tag that has base64."""
-    if isinstance(value, str):
-        return change(value)
-    if isinstance(value, list):
-        return [map_texts(item, change) for item in value]
-    if not isinstance(value, dict):
-        return value
-    match list(value.items()):
-        case [(tags.BYTES | tags.TEXT as tag, str(encoded))]:
-            with suppress(ValueError):
-                if b64encode(data := b64decode(encoded)).decode() == encoded:
-                    return {tag: b64encode(change(data.decode("latin-1")).encode("latin-1")).decode()}
-    return {change(key): map_texts(item, change) for key, item in value.items()}
-
-
-def texts_of(value: Any) -> list[str]:
-    """Return the texts in a JSON value that `mask_value` searches."""
-    texts = []
-
-    def collect(text: str) -> str:
-        texts.append(text)
-        return text
-
-    map_texts(value, collect)
-    return texts
-
-
-def has_masks(masked: bytes) -> bool:
-    """Return whether a result of `mask_json` differs from its original."""
-    try:
-        return unmask_json(masked, ()) != masked
-    except MalformedError:
-        return True
-
-
-def hides_address(masked: str) -> bool:
-    """Return whether a mask covers a part of a host name or an email address. A URL's credentials are neither."""
-    shape, count = _MASK.subn("\0", masked.replace("\0", " ").replace('"@', "@"))  # A local part can have quotes.
-    if not count:
-        return False
-    if any("\0" in authority.rpartition("@")[2] for authority in _AUTHORITY.findall(shape)):
-        return True
-    names = (name for name in _NAME.findall(_AUTHORITY.sub(" ", shape)) if "\0" in name)
-    return any("@" in name.strip("@") or _HIDDEN_LABEL.search(name) for name in names)
+    letters = "".join("ABCDEF"[int(digit, 16) % 6] for digit in digest)
+    return _FORMATS[kind].prefixes.split()[0] + _FORMATS[kind].sample.format(4 * letters)

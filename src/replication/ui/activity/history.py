@@ -78,7 +78,7 @@ def _use(call: LoggedCall, argument: str, value: str) -> str:
     kind = kinds.get(call.outcome, "shadow" if call.is_shadow and not call.proposal_id else "")
     if not kind:
         return ""
-    if call.arguments is None or ELLIPSIS in value:  # Different values can have the same shortened form.
+    if call.arguments is None or ELLIPSIS in value or "[masked:" in value:  # Different values can look the same.
         return "unknown"
     found = list(_at_path(plain_view(call.arguments).arguments, argument))
     if not found:

@@ -17,7 +17,7 @@ from replication.policy.evaluation.intervals import Rate
 from replication.policy.evaluation.replay import CallResult, RunResult
 from replication.policy.evaluation.scores import Figures, Scores, asks_user, cluster_decision, decision_word
 from replication.policy.evaluation.traces import Traces
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.ui.html import Markup, document, templates
 from replication.ui.report.tables import CLUSTER, ONE_FAULTY, tables, voter_groups

@@ -15,7 +15,7 @@ from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication.policy.evaluation.intervals import Rate
 from replication.policy.evaluation.scores import CheckScore, Figures, Group, Scores
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 
 CLUSTER: Final = "cluster"
 ONE_FAULTY: Final = "one voter faulty"

@@ -11,7 +11,7 @@ from tests.support.protocol.sample_secrets import TOKEN
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.testing import InProcessClient
 
 ADDRESS = "carrier@example.com"

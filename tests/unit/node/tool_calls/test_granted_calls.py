@@ -19,7 +19,7 @@ from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 from replication.policy.result import Evaluation
 from replication.protocol.schema.commands import Revoke
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tool_calls.grants import (
     MAX_GRANTS_PER_CALL,
     MAX_VALUE_BYTES,

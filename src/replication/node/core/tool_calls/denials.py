@@ -105,7 +105,7 @@ class DenialMemory:
         if account is None or not account.cached:
             return ""
         call = _call_key(request)
-        heads = [request.transcript]
+        heads = [request.head]
         if transcript is not None and any(denied == call for denied, _ in account.cached):
             heads += [prefix.head for prefix in transcript.prefixes() if len(prefix)]
         denials = filter(None, (account.cached.get((call, head)) for head in heads))
@@ -119,7 +119,7 @@ class DenialMemory:
         previous_size = account.size
         account.recent_ms.append(now_ms)
         if cache_ms:
-            key = _call_key(request), request.transcript
+            key = _call_key(request), request.head
             account.cached.pop(key, None)
             account.cached[key] = _Denial(request.agent, now_ms + cache_ms, reason)
         if len(account.cached) >= MAX_ACCOUNT_DENIALS:
@@ -180,4 +180,4 @@ class DenialMemory:
 
 def _call_key(request: PermitRequest) -> str:
     """Return a digest of the parts of a tool call that are the same in a retry."""
-    return digest_of((request.agent, request.tool, request.arguments, request.context, request.request))
+    return digest_of((request.agent, request.tool, *request.restored.values()))

@@ -544,7 +544,7 @@ def _open_quarantines(state: State, target: str) -> list[OpenProposal]:
 
 def _call_key(request: PermitRequest) -> str:
     """Return a digest that ignores the ID, time, context and transcript of a request, which differ for a retry."""
-    return digest_of((request.agent, request.tool, request.arguments))
+    return digest_of((request.agent, request.tool, request.restored["arguments"]))
 
 
 def _is_marked(vote: Vote | Approval) -> bool:

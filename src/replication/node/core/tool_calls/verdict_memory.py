@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 from replication.protocol.ledger.state import OpenProposal, State
-from replication.protocol.schema.secrets import has_masks
+from replication.protocol.schema.call_masks import has_masks
 from replication.protocol.schema.tool_calls.commands import PendingCall
 from replication.protocol.schema.tool_calls.permits import RESERVED_TOOL, PermitRequest, PermitVerdict, VerdictValue
 

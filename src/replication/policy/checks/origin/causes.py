@@ -27,7 +27,7 @@ from replication.policy.checks.origin.conversation import Conversation, Distrust
 from replication.policy.checks.origin.declarations import chosen_values
 from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.checks.origin.passages import Search, Source, search_value, tool_name
-from replication.protocol.schema.secrets import mask_text
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.explanations import Cause
 

@@ -22,7 +22,7 @@ from replication._util.codec import encode
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import Budget, TooComplexError
 from replication.policy.checks.explanations import MAX_TEXT_BYTES, MAX_USER_MESSAGE_BYTES
-from replication.protocol.schema.secrets import mask_text, secrets_within
+from replication.protocol.schema.masks import find_within, mask_text, plain_mask
 from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.explanations import ELLIPSIS, MAX_EXPLANATION_BYTES, Passage, PassagePart
 
@@ -120,7 +120,7 @@ def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[S
 
 
 def quote_sources(
-    searches: Sequence[Search], sources: Sequence[Source], messages: Collection[str]
+    searches: Sequence[Search], sources: Sequence[Source], messages: Collection[str], known: Collection[str] = ()
 ) -> tuple[tuple[Passage, ...], int]:
     """Quote each source of some values once, and the latest untrusted entries in the room that remains.
 
@@ -128,6 +128,7 @@ def quote_sources(
         searches: The results of `search_sources`.
         sources: All entries that give no origin, latest first.
         messages: The user's messages that the review shows anyway, unless they are long.
+        known: The credentials of the call, which get masks wherever they stand.
 
     Returns:
         The passages, and the number of entries that did not fit. The sources of values come first, in the order of the
@@ -148,9 +149,10 @@ def quote_sources(
     chosen = sorted(found.values(), key=lambda source: source.is_lookup)[:MAX_PASSAGES]
     # One long source, such as the result of a wide search, must not displace the text that asked for the search.
     reserved = MAX_PASSAGES_BYTES // MAX_PASSAGES if others and len(chosen) < MAX_PASSAGES else 0
-    passages = _quote_each(sorted(chosen, key=lambda source: source.position), matches, MAX_PASSAGES_BYTES - reserved)
+    chosen.sort(key=lambda source: source.position)
+    passages = _quote_each(chosen, matches, MAX_PASSAGES_BYTES - reserved, known)
     room = MAX_PASSAGES_BYTES - sum(len(encode(passage)) for passage in passages)
-    passages += _quote_each(others[: min(MAX_PASSAGES - len(passages), room // _MIN_SHARE_BYTES)], (), room)
+    passages += _quote_each(others[: min(MAX_PASSAGES - len(passages), room // _MIN_SHARE_BYTES)], (), room, known)
     return tuple(passages), len(found) + len(others) - len(passages)
 
 
@@ -162,12 +164,14 @@ def _is_shown(entry: TranscriptEntry, messages: Collection[str]) -> bool:
     )
 
 
-def _quote_each(sources: Sequence[Source], matches: Sequence[Match], room: int) -> list[Passage]:
+def _quote_each(
+    sources: Sequence[Source], matches: Sequence[Match], room: int, known: Collection[str]
+) -> list[Passage]:
     """Quote sources in their order. A short source leaves the rest of its share of `room` to the longer ones."""
     passages: dict[int, Passage] = {}
     for index, source in enumerate(sorted(sources, key=lambda source: len(source.entry.text))):
         marks = [mark for match in matches if match.source.position == source.position for mark in match.marks]
-        if passage := _quote(source, dict.fromkeys(marks), room // (len(sources) - index)):
+        if passage := _quote(source, dict.fromkeys(marks), room // (len(sources) - index), known):
             passages[source.position] = passage
             room -= len(encode(passage))
     return [passages[source.position] for source in sources if source.position in passages]
@@ -223,18 +227,18 @@ def _is_accidental(text: str, start: int, stop: int) -> bool:
     return stop - start <= _SHORT_VALUE and _WORD_CHARACTER.search(neighbors) is not None
 
 
-def _quote(source: Source, occurrences: Iterable[range], max_bytes: int) -> Passage | None:
+def _quote(source: Source, occurrences: Iterable[range], max_bytes: int, known: Collection[str]) -> Passage | None:
     """Return the whole entry if it fits, or else the passage with the widest margins that fits, or None."""
     text = source.entry.text
     marks = in_turns(occurrences, lambda mark: text[mark.start : mark.stop])[:_MAX_MARKS]
-    name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source)
+    name, arguments = shorten(mask_text(source.name), MAX_TEXT_BYTES), _arguments_of(source, known)
     if len(text) <= max_bytes:
         whole = [range(len(text))]
-        passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole)), source.is_lookup)
+        passage = Passage(name, arguments, _parts(text, whole, marks, _masks(text, whole, known)), source.is_lookup)
         if len(encode(passage)) <= max_bytes:
             return passage
     margin = _MAX_MARGIN if marks else max_bytes // 2
-    masks = _masks(text, _windows(marks, margin, len(text)))
+    masks = _masks(text, _windows(marks, margin, len(text)), known)
     while margin:
         windows = _windows(marks, margin, len(text))
         if sum(map(len, windows)) <= max_bytes:
@@ -259,8 +263,8 @@ def _windows(marks: Iterable[range], margin: int, length: int) -> list[range]:
     return windows
 
 
-def _masks(text: str, windows: Sequence[range]) -> dict[range, str]:
-    return {range(secret.start, secret.stop): secret.mask for secret in secrets_within(text, windows)}
+def _masks(text: str, windows: Sequence[range], known: Collection[str]) -> dict[range, str]:
+    return {range(secret.start, secret.stop): plain_mask(secret) for secret in find_within(text, windows, known)}
 
 
 def _overlaps(span: range, others: Iterable[range]) -> bool:
@@ -284,7 +288,7 @@ def _parts(
     return tuple(parts)
 
 
-def _arguments_of(source: Source) -> str:
+def _arguments_of(source: Source, known: Collection[str]) -> str:
     """Return the masked start of the arguments of a result's call, or "" if several calls could have returned it."""
     result = source.entry
     unanswered = 0
@@ -299,5 +303,5 @@ def _arguments_of(source: Source) -> str:
             texts.clear()
     text = texts.pop() if len(texts) == 1 else ""
     window = range(min(len(text), _MAX_ARGUMENTS_LENGTH))
-    parts = _parts(text, [window], (), _masks(text, [window]))
+    parts = _parts(text, [window], (), _masks(text, [window], known))
     return shorten("".join(part.text or ELLIPSIS for part in parts), MAX_TEXT_BYTES)

@@ -34,7 +34,7 @@ from replication.policy.checks.labels import IP_PATTERN, Labels, NumberRange, Pa
 from replication.policy.checks.origin.hosts import is_host, names_domain, splits_label
 from replication.policy.checks.origin.links import UNSPACED, URL_PATTERN, full_url, is_email, is_link
 from replication.policy.checks.origin.spellings import grouped_numbers, ungrouped, without_unit
-from replication.protocol.schema.secrets import mask_value
+from replication.protocol.schema.masks import mask_document
 
 SEARCH_STEP_BYTES: Final = 4096
 """The amount of trusted text whose search for a phrase counts as one step."""
@@ -136,7 +136,9 @@ def values_in(data: object) -> Iterator[Value]:
     elif isinstance(data, str):
         yield Value(data, Kind.LINK if is_link(data) else Kind.TEXT)
     elif isinstance(data, dict) and not RESERVED_KEYS.isdisjoint(data):
-        yield Value(json.dumps(mask_value(data), ensure_ascii=False), Kind.OPAQUE)  # A tag can have a secret in base64.
+        yield Value(
+            json.dumps(mask_document(data), ensure_ascii=False), Kind.OPAQUE
+        )  # A tag can have a secret in base64.
     elif isinstance(data, dict) and data:
         for key, item in data.items():
             yield from values_in(key)

@@ -24,7 +24,7 @@ from agent_consensus.formats.tools import MAX_TOOL_LENGTH
 from replication._util.codec import CanonicalStruct, Number
 from replication._util.limits import DAY_MS
 from replication.errors import CanonicalJSONError
-from replication.protocol.schema.secrets import mask_value
+from replication.protocol.schema.call_masks import mask_tokens
 
 MAX_GRANT_DAYS: Final = 90
 MAX_GRANT_MS: Final = MAX_GRANT_DAYS * DAY_MS
@@ -118,7 +118,7 @@ def value_text(value: object) -> str:
     """Return a value as canonical JSON, or an empty string if no grant can have that value."""
     if isinstance(value, list | tuple | dict) and value:
         return ""
-    if isinstance(value, str) and (len(value) > MAX_VALUE_BYTES or mask_value(value) != value):
+    if isinstance(value, str) and (len(value) > MAX_VALUE_BYTES or mask_tokens(value) != value):
         return ""
     try:
         text = canonical_json(value)

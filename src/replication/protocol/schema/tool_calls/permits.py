@@ -18,11 +18,12 @@ One tool call passes through these steps:
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from hashlib import sha256
-from typing import Annotated, Any, Final, TypeVar, cast
+from typing import Annotated, Any, Final, NamedTuple, TypeVar, cast
 
 from msgspec import Meta, MsgspecError, Raw, Struct, json, structs
 
@@ -47,10 +48,11 @@ from replication._util.limits import MAX_EVIDENCE_DEPTH
 from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.protocol.crypto.keys import Signer, verify
 from replication.protocol.crypto.merkle import Tree, root_from_path
+from replication.protocol.schema.call_masks import has_masks, is_salted, keyed_digest, mask_fields, unmask_fields
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.fields import MAX_BATCH_PATH, MAX_ITEMS, Signature
 from replication.protocol.schema.proposals import Leaf, Proposal
-from replication.protocol.schema.secrets import find_secrets, mask_json, unmask_json
+from replication.protocol.schema.secrets import find_secrets
 from replication.protocol.schema.tool_calls.call_details import (
     MAX_LOGGED_BYTES,
     CallDetails,
@@ -98,6 +100,7 @@ It contains a space, so no enforcement point can have it.
 PROBE_NAME: Final = "acp-doctor"
 """The enforcement point and the agent that a probe names."""
 
+_FRAMING_BYTES: Final = 16
 _EMPTY: Final = Raw(b"{}")
 _MASKED_FIELDS: Final = ("arguments", "context", "request")
 
@@ -148,6 +151,24 @@ def withdrawal_hash(key: str) -> str:
     return sha256(key.encode()).hexdigest()[:32]
 
 
+class CallKeys(NamedTuple):
+    """What keeps the readers of a stored request from testing a guess of a secret in it.
+
+    Attributes:
+        salt: The salt of the request's masks and of its `transcript`.
+        totals: The key, equal for all calls of one sidecar, that names the total of a limit per password.
+        head: The head of the call's transcript, or an empty string.
+    """
+
+    salt: str = ""
+    totals: str = ""
+    head: str = ""
+
+
+_NO_KEYS: Final = CallKeys()
+_KEYS: Final = re.compile(r"keys ([0-9a-f]{32}) ([0-9a-f]{32}) ([0-9a-f]{64}|)(?:\0|\Z)")
+
+
 class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
     """An enforcement point's request to allow one tool call by an agent.
 
@@ -164,7 +185,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         withdrawal: The `withdrawal_hash` of a key that only the enforcement point knows. Revealing the key withdraws
             the call while it is pending.
         previous: The proposal ID of an earlier, identical call in the same conversation, or an empty string.
-        transcript: The hash of the conversation that led to the call (`formats.transcripts`), or an empty string.
+        transcript: The hash of the conversation that led to the call, or an empty string. See `head`.
         request: What a gateway or an MCP client reports about the call, as the canonical JSON of an object.
         conversation: The ID that groups the agent's calls on a timeline, or an empty string. The agent may choose it.
         claim: For a call that can be resumed, which sidecar may run it if several share the name `enforcer`. Otherwise
@@ -218,13 +239,29 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
 
     @cached
     def secrets(self) -> str:
-        """The secret of each mask, separated by NUL. They travel beside the request, and are never encoded with it."""
+        """The `keys` and the secret of each mask, separated by NUL. They travel beside the request, unstored."""
         return ""
+
+    @cached
+    def keys(self) -> CallKeys:
+        """The values that only the enforcement point and the voters know. They are empty before protocol 4."""
+        match = _KEYS.match(self.secrets)
+        return CallKeys(*match.groups()) if match else _NO_KEYS
+
+    @property
+    def head(self) -> str:
+        """The head of the call's transcript (`formats.transcripts`), which `transcript` hides if there is a salt."""
+        return self.keys.head or self.transcript
 
     @cached
     def originals(self) -> dict[str, Raw]:
         """The fields that `unmask_request` has restored. Only the policy may receive them."""
         return {}
+
+    @property
+    def restored(self) -> dict[str, Raw]:
+        """The arguments, the context and the request with their secrets. Unlike their masks, a retry has equal ones."""
+        return {"arguments": self.arguments, "context": self.context, "request": self.request} | self.originals
 
     @cached
     def logged_arguments(self) -> bytes:
@@ -302,31 +339,55 @@ def check_contents(request: PermitRequest) -> None:
     read_object(bytes(request.request))
 
 
-def mask_request(request: PermitRequest) -> PermitRequest:
+def mask_request(request: PermitRequest, key: str = "") -> PermitRequest:
     """Return the request that an enforcement point sends for a call: with masks, and with `secrets` beside it.
 
+    `key` is the enforcement point's own secret, from which the salt derives. It is empty before protocol 4.
+
     Raises:
-        MalformedError: The masks make the request too large.
+        MalformedError: The call is too large.
         CanonicalJSONError: A field is not canonical JSON.
     """
-    found: list[str] = []
-    masked = {name: Raw(mask_json(bytes(getattr(request, name)), found)) for name in _MASKED_FIELDS}
-    if all(raw == getattr(request, name) for name, raw in masked.items()):
+    fields = [bytes(request.arguments), bytes(request.context), bytes(request.request)]
+    if (size := sum(map(len, fields))) > MAX_REQUEST_BYTES:
+        raise MalformedError(f"a permit request must be at most {MAX_REQUEST_BYTES} bytes, got {size}")
+    salt = key and keyed_digest(key, request.call_id)
+    masked, found = mask_fields(fields, salt)
+    if masked == fields and not (salt and request.transcript):
         return request
-    return read_envelope(structs.replace(request, **masked).line, "\0".join(found))
+    keys = [f"keys {salt} {keyed_digest(key, 'totals')} {request.transcript}"] if salt else []
+    changed = dict(zip(_MASKED_FIELDS, map(Raw, masked), strict=True))
+    request = structs.replace(request, **changed, transcript=_salted_head(salt, request.transcript))
+    vars(request)["secrets"] = "\0".join(keys + found)
+    if len(request.line) + len(request.secrets.encode()) > MAX_BATCH_BYTES - _FRAMING_BYTES:
+        raise MalformedError("the call has too many secrets")
+    return request
 
 
-def unmask_request(request: PermitRequest) -> None:
-    """Fill in the `originals` of a request that has passed `check_contents`.
+def unmask_request(request: PermitRequest, *, needs_salt: bool = False) -> None:
+    """Fill in the `originals` of a request that has passed `check_contents`. Set `needs_salt` from protocol 4.
 
     Raises:
         MalformedError: A secret is missing, is not masked or does not match its mask.
     """
-    secrets = request.secrets.split("\0")
-    for name in _MASKED_FIELDS:
-        masked = bytes(getattr(request, name))
-        if (original := unmask_json(masked, secrets)) != masked:
+    salt = request.keys.salt
+    if _salted_head(salt, request.keys.head if salt else request.transcript) != request.transcript:
+        raise MalformedError("the head of the transcript does not match the request")
+    masked = [bytes(request.arguments), bytes(request.context), bytes(request.request)]
+    # A call without secrets comes without a salt, and any salt shows that it has none.
+    originals = unmask_fields(masked, request.secrets.split("\0")[bool(salt) :], salt or "-" * needs_salt)
+    for name, raw, original in zip(_MASKED_FIELDS, masked, originals, strict=True):
+        if original != raw:
             request.originals[name] = Raw(original)
+
+
+def _salted_head(salt: str, head: str) -> str:
+    return sha256(f"{salt} {head}".encode()).hexdigest() if salt and head else head
+
+
+def is_head_of(request: PermitRequest, head: str, key: str) -> bool:
+    """Return whether a stored request, masked with `key` or without a key, has a transcript with this head."""
+    return request.transcript in (head, _salted_head(keyed_digest(key, request.call_id), head))
 
 
 def keep_arguments(request: PermitRequest) -> None:
@@ -794,16 +855,19 @@ class Permit(TaggedStruct, frozen=True, tag="permit"):
         return encode(self).decode()
 
 
-def approved_arguments(permit: Permit, sent: bytes) -> bytes:
+def approved_arguments(permit: Permit, sent: bytes, key: str) -> bytes:
     """Return the original arguments of a permit. No secret is stored, so they come from the arguments that were `sent`.
 
     Raises:
         InvalidToolCallError: The permit is for an earlier attempt that had other secrets.
     """
-    found: list[str] = []
     approved = bytes(permit.request.arguments)
+    if not has_masks(approved):
+        return approved
+    salt = keyed_digest(key, permit.request.call_id) if is_salted(approved) else ""
+    [masked], found = mask_fields([sent], salt)
     try:
-        return sent if mask_json(sent, found) == approved else unmask_json(approved, found)
+        return sent if masked == approved else unmask_fields([approved], found, salt)[0]
     except MalformedError:
         raise InvalidToolCallError("a secret has changed since the call was approved. Repeat the call") from None
 

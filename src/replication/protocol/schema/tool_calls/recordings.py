@@ -23,7 +23,7 @@ from msgspec import Meta, Struct, to_builtins
 from agent_consensus.formats.messages import entries_of_message, entries_of_tool, to_messages
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
 from replication._util.codec import Name, Number
-from replication.protocol.schema.secrets import mask_value, with_stand_ins
+from replication.protocol.schema.call_masks import mask_tokens, with_stand_ins
 from replication.protocol.schema.tool_calls.permits import PermitRequest
 
 LINE_START: Final = b'{"recording":'
@@ -63,7 +63,7 @@ class _Written(NamedTuple):
 
 
 def _masked(entry: TranscriptEntry) -> TranscriptEntry:
-    return TranscriptEntry(entry.kind, *mask_value([entry.text, entry.tool, entry.call_id]))
+    return TranscriptEntry(entry.kind, *mask_tokens([entry.text, entry.tool, entry.call_id]))
 
 
 def _with_stand_ins(entry: TranscriptEntry) -> TranscriptEntry:

@@ -1,0 +1,274 @@
+"""Recognizes a credential by its position, such as after `password=`. `secrets` recognizes one by its prefix.
+
+Anyone can put any text in such a position, and a mask must not hide from an approver where a call goes or what it
+runs. A credential therefore ends where a shell would end it, and text that reads as an address, a path or a program is
+none (see `_credential_in`).
+
+These rules are part of protocol 4, because a voter refuses a call that it would have masked differently. Every search
+takes linear time. NUL stands for text that has a mask already, and belongs to no credential.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from functools import cache, lru_cache, partial
+from typing import Final, NamedTuple
+
+from replication._util.patterns import atomic_repeat
+from replication.protocol.schema.secrets import PRIVATE_KEY, Secret
+
+PASSWORD: Final = "password"  # noqa: S105
+CREDENTIAL: Final = "credential"
+JWT: Final = "jwt"
+
+DOUBTFUL: Final = "doubtful"
+"""The position after a name that has other meanings too, such as `token`. Only a long and odd word counts there."""
+
+MIN_LENGTH: Final = 3
+MAX_LENGTH: Final = 8192
+"""The greatest length of one credential. A longer one counts only up to here."""
+
+MAX_NAME_LENGTH: Final = 48
+
+_SUFFIX: Final = r"(?:[_.-]?(?:base|code|confirm(?:ation)?|data|hash|new|old|string|value|\d))?s?"
+_NAME_HINT: Final = (
+    "(?:pass(?:word|wd|phrase|code)?|pwd?|pin|otp|cv[cv]|secret|key|token|credential|auth(?:orization)?|cookie"
+    f"|sig(?:nature)?){_SUFFIX}(?![a-z])"
+)
+_URL_HINT: Final = r"://(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
+_WORD_START: Final = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z]))|(?<=\\[nrt]))"
+_NAME: Final = rf"""(?=[acekmoprst])
+    (?: (?P<{PASSWORD}> pass[_-]?(?:word|wd|phrase|code) | (?:ssh|require|store|key)pass
+                      | {_WORD_START} (?:pass|pwd|pw|pin|t?otp|cv[cv]) )
+      | (?P<{CREDENTIAL}> secret
+                        | (?:access|account|api|app|application|auth|client|encryption|master|private|secret|session
+                            |signing|subscription) [ _.-]? key
+                        | (?:access|api|auth|private|refresh|security|session) [ _.-]? token )
+      | (?P<{DOUBTFUL}> (?<!page)(?<!page_)(?<!next)(?<!next_)token | credential | authorization | cookie
+                      | {_WORD_START}auth | (?<=[?&])(?:key|sig|signature) | (?<=amz-)signature ) )
+    {_SUFFIX}"""
+"""The end of a name under which a credential stands, as in `DB_PASSWORD`, `x-api-key` or `clientSecret`."""
+
+_QUOTE: Final = r"""(?:\\{0,7}+["'])"""
+"""A quote, which is escaped if the text is itself quoted, as JSON often is."""
+
+_WORD: Final = atomic_repeat(
+    r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-]) | \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26)"""
+    r"| \?(?![\w-]{1,40}=)"
+)
+_QUOTED: Final = atomic_repeat(r"(?!(?P=quote)) (?:\\[^\n\0]|[^\n\0])")
+_CODE: Final = r"[a-z_][\w.]{0,80}+ [(\[] [^\n)\]]{0,80}+ [)\]] (?![a-z0-9])"
+_VALUE: Final = rf"""
+    (?: (?P<quote>{_QUOTE}) (?P<quoted>{_QUOTED}) (?P=quote)
+      | (?<==) \{{ (?P<braced>[^\n\0{{}}"':]++) \}} (?=;)
+      | {_QUOTE}?+ (?![{{\[=:]|{_CODE}) (?P<word>{_WORD}) )"""
+
+_SEPARATOR: Final = rf"""
+    (?: {_QUOTE}? \]? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
+      | > (?=[^<>\n]{{1,200}}+</)
+      | {_QUOTE}? (?:[,\s]|\\n){{1,40}}+ {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
+      | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
+_TAKES_LOOSE_VALUE: Final = r"""
+    (?: (?<![^\s"'`]) --?[\w-]*+ | \b(?:set|setx|setenv|env)[ ]++[a-z]++[_.][\w.-]++ | requirepass
+      | \b(?:machine[ ]\S++|default)\s++login[ ]\S++\s++password | (?P<pair>[\[(]\\*["'])\w[\w-]*+ ) \Z"""
+"""What ends with a name that needs no colon or equals sign: an option, a setting, or the first item of a pair."""
+
+_IS_PLACE: Final = r"\w[/:]\w*+\Z"
+"""What ends with a name that belongs to a path or a resource, as in `/etc/passwd: denied`."""
+
+_KEY_LINES: Final = atomic_repeat(r"(?:\s|\\++[nr]){1,40}+ [a-z0-9+/]{40,}+")
+_COMMAND: Final = atomic_repeat(r"[^\n;|&\\] | \\[^n]")
+_OPTIONS: Final = {
+    "mysql|mariadb": r"\s(?-i:-p)(?!\s)",
+    "sshpass|mongo|login": r"\s(?-i:-p)[ ]*+",
+    "redis-cli|valkey-cli": r"\s-a[ ]++",
+    "sqlcmd|ipmitool|unzip|mosquitto": r"\s(?-i:-P)[ ]*+",
+    "ldap": r"\s(?-i:-w)[ ]*+",
+    "smbclient|rpcclient": r"""\s-U[ ]*+["']?[^\s%]{0,80}+%""",
+    "curl": rf"""\s(?:-[a-z]{{0,8}}u|--(?:proxy-)?user)[ =]*+{_QUOTE}?[^\s:"']{{0,80}}+:""",
+}
+"""For some programs, what precedes a password. The same short options mean other things to other programs."""
+
+
+class _Rule(NamedTuple):
+    """A pattern whose last group is a credential. It applies only if `hint` occurs in the text in lower case."""
+
+    hint: str
+    kind: str
+    pattern: str
+
+
+_RULES: Final = (
+    # The last @ ends the password. A slash ends it too, if the text before it can be a host with its port.
+    _Rule(_URL_HINT, PASSWORD, r"""://[^\s:/?\#\\"'<>]*+ : (?P<inside> [^\s\0/?\#\\"<>]{1,256} )@"""),
+    _Rule(
+        _URL_HINT, PASSWORD, r"""(?<!http)(?<!https)://[\w.-]*+ : (?!\d*+[/?\#]) (?P<inside>[^\s\0:\\"<>@]{1,256}+)@"""
+    ),
+    _Rule(_URL_HINT, CREDENTIAL, r"://(?=[a-z]*+\d) (?P<inside>[a-z0-9]{20,}+) (?::(?:x-oauth-basic)?)?@"),
+    _Rule(r"@tcp\(|@unix\(", PASSWORD, r"(?<![\w-])[\w-]++ : (?P<inside>[^\s\0:\"']{1,256}) @(?:tcp|unix)\("),
+    _Rule("jdbc:|sqlplus", PASSWORD, r"(?:jdbc:oracle:\w++:|sqlplus[ ]++) \w++ / (?P<inside>[^\s\0/@\"']++)"),
+    _Rule(
+        "authorization", CREDENTIAL, rf"authorization {_QUOTE}?\]?[ ]*+[:=,][ ]*+{_QUOTE}? [a-z]{{3,16}}[ ]++ {_VALUE}"
+    ),
+    _Rule("bearer", DOUBTFUL, rf"{_WORD_START} bearer (?:[ ]++|%20) {_VALUE}"),
+    _Rule("basic", DOUBTFUL, rf"{_WORD_START} (?-i:Basic)[ ]++ (?P<inside>[a-z0-9+/]{{12,}}+=*+) (?![\w.@:-])"),
+    _Rule("identified.by|securestring", PASSWORD, rf"(?:identified[ ]by|-securestring)[ ]++(?:-string[ ])? {_VALUE}"),
+    _Rule("hooks", CREDENTIAL, r"(?:hooks\.slack\.com/\w++/\w++/\w++|/api/webhooks/\d++)/ (?P<inside>[\w-]{16,}+)"),
+    _Rule("/bot", CREDENTIAL, r"/bot\d++: (?P<inside>[\w-]{30,}+)"),
+    _Rule(
+        "eyj",
+        JWT,
+        r"(?:(?<![\w-])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
+        r"(?P<whole> (?-i:eyJ)[\w-]{8,}+"
+        r"(?:(?:\.[\w-]*+){3}\.[\w-]{16,}+ | \.[\w-]{2,}+\.(?:[\w-]{16,}+|(?![\w-]))) )",
+    ),
+    # A key that is cut off, or that has header lines. Only lines as long as base64 has them count.
+    _Rule(
+        "key--",
+        PRIVATE_KEY,
+        r"-----BEGIN[ A-Z]{0,12}PRIVATE\ KEY----- (?:[\w:,\s-]|\\++[nr]){0,160}?"
+        rf"(?P<whole> [a-z0-9+/]{{40,}}+ {_KEY_LINES} )",
+    ),
+)
+
+_COOKIES: Final = rf"cookie {_QUOTE}? [ :=]++ {_QUOTE}?" + atomic_repeat(rf"[\w.-]++ = {_WORD} (?:;[ ]?)?")
+
+_ANY_HINT: Final = re.compile("|".join({_NAME_HINT, *_OPTIONS, *(rule.hint for rule in _RULES)}).encode())
+
+_BREAK: Final = r"[\s\0;&|<>`,] | \$[({]"
+_RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
+"""What makes several words more than a passphrase: a substitution, a new line, or both a space and an operator."""
+
+_NO_CREDENTIAL: Final = r"""
+    true|false|null|none|nil|undefined|yes | [*xX.\u2022\u2026]++ | (?-i:\$[A-Z_][A-Z0-9_]*+|%[A-Z_]++%) | \{.*\} | <.*>"""
+_IS_ORDINARY: Final = r".{0,7} | (?-i:[A-Za-z][a-z_-]{0,18}) | \d{1,11} | 0x[0-9a-f]{40} | .*\s.*"
+
+_IS_ADDRESS: Final = r"""
+    :// | @[\w-]++(?:\.[\w-]++)*?\.[a-z]{2,24}(?![\w-]) | \A(?:~|\.\.?)?/(?-i:[a-z._-]++(?:/|\Z)|\Z) | \A[a-z]:\\
+    | \A(?:[\w-]++\.){1,8}?(?:com|net|org|io|ai|dev|app|gov|edu|example|internal|local)(?![\w.-])
+    | (?:\A|@)\d++(?:\.\d++){3}(?![\w.])"""
+_PROGRAMS: Final = (
+    "bash|chmod|chown|curl|dd|docker|eval|exec|halt|kill|killall|kubectl|ln|mkfs|mv|nc|ncat|node|perl|php|pkill|poweroff"
+    r"|powershell|pwsh|python[\d.]*|reboot|rm|rsync|ruby|scp|sh|shred|shutdown|socat|ssh|sudo|systemctl|wget|zsh"
+)
+_IS_OPERAND: Final = rf"""
+    \A(?: (?:[\w-]++\.){{1,8}}[a-z]{{2,12}}(?:[:/]|\Z) | (?:--?[a-z]{{1,16}}|(?-i:{_PROGRAMS})|localhost)\Z
+         | (?:~|\.\.?)/ | (?:host|server|to|url|user)[=:] )"""
+"""What a shell could take for a host, an option, a path or a command, if it stands as a word of its own."""
+
+
+@cache
+def _compiled(pattern: str) -> re.Pattern[str]:
+    """Compile a pattern when it is first needed, which for most commands and most patterns is never."""
+    return re.compile(pattern, re.VERBOSE | re.IGNORECASE | re.ASCII)
+
+
+def may_have_credentials(encoded: bytes) -> bool:
+    """Return False if text or JSON certainly has no credential. This is much faster than a search."""
+    return _ANY_HINT.search(encoded.lower()) is not None
+
+
+def position_of(name: str) -> str:
+    """Return `PASSWORD`, `CREDENTIAL` or `DOUBTFUL` if a credential can stand under a name, and otherwise ""."""
+    return _position_after(name[-MAX_NAME_LENGTH:])
+
+
+@lru_cache(1024)
+def _position_after(name: str) -> str:
+    match = _compiled(rf"{_NAME}\Z").search(name)
+    return match.lastgroup or "" if match else ""
+
+
+def find_credentials(text: str, position: str = "", before: str = "") -> list[Secret]:
+    """Return the credentials in a text, in order. They do not overlap.
+
+    Args:
+        text: Any text.
+        position: The result of `position_of` if the whole text is the value under a name.
+        before: The text that it follows, such as its name or the earlier arguments of a command.
+    """
+    found = _credential_in(text, range(len(text)), position) if position else []
+    if may_have_credentials(encoded := (whole := before + text).encode("ascii", "replace")):
+        searched = (item for item in _search(whole, encoded.lower().decode()) if item.start >= len(before))
+        found += (Secret(item.kind, item.value, item.start - len(before)) for item in searched)
+    return merged(text, found)
+
+
+def merged(text: str, candidates: Iterable[Secret]) -> list[Secret]:
+    """Return the credentials of a text in order, with one in place of several that overlap."""
+    spans: list[tuple[str, int, int]] = []
+    for item in sorted(candidates, key=lambda item: (item.start, -item.stop)):
+        if spans and item.start < spans[-1][2]:
+            spans[-1] = *spans[-1][:2], max(spans[-1][2], item.stop)
+        else:
+            spans.append((item.kind, item.start, item.stop))
+    return [Secret(kind, text[start:stop], start) for kind, start, stop in spans]
+
+
+def _search(text: str, lowered: str) -> Iterator[Secret]:
+    applies = partial(re.search, string=lowered)
+    for rule in _RULES:
+        for match in _compiled(rule.pattern).finditer(text) if applies(rule.hint) else ():
+            yield from _credential_of(match, rule.kind)
+    for programs, option in _OPTIONS.items():
+        command = rf"{_WORD_START} (?:{programs}) {_COMMAND}"
+        for match in _compiled(command).finditer(text) if applies(programs) else ():
+            if given := _compiled(option + _VALUE).search(text, *match.span()):
+                yield from _credential_of(given, PASSWORD)
+    for match in _compiled(_COOKIES).finditer(text) if applies("cookie") else ():
+        for cookie in _compiled(rf"=(?P<inside>{_WORD})").finditer(text, *match.span()):
+            yield from _credential_of(cookie, DOUBTFUL)
+    if applies(_NAME_HINT):
+        yield from _named(text)
+
+
+def _named(text: str) -> Iterator[Secret]:
+    """Yield the credentials that follow their names, as in `password=`, `"api_key": ` and `--token `."""
+    start = 0
+    while name := _compiled(f"(?P<name>{_NAME}){_SEPARATOR}").search(text, start):
+        start = name.end()
+        position = next(kind for kind in (PASSWORD, CREDENTIAL, DOUBTFUL) if name[kind])
+        before = text[max(name.start() - 3 * MAX_NAME_LENGTH, 0) : name.end("name")]
+        if name["loose"]:
+            context = _compiled(_TAKES_LOOSE_VALUE).search(before)
+            if context is None and not (position == PASSWORD and text.startswith("'", start)):
+                continue
+            position = DOUBTFUL if context and context["pair"] else position
+        elif text.startswith(":", name.end("name")) and _compiled(_IS_PLACE).search(before):
+            continue
+        if value := _compiled(_VALUE).match(text, start):
+            yield from _credential_of(value, position)
+            start = value.end() if value["word"] else start  # Quoted text can have names of its own.
+
+
+def _credential_of(match: re.Match[str], position: str) -> list[Secret]:
+    group = match.lastgroup or ""
+    start, stop = match.span(group)
+    if group == "whole":
+        return [Secret(position, match[group], start)]
+    before = match.string[max(start - 3, 0) : start]
+    is_apart = group != "inside" and _compiled(r"""(?<!["'][:=,])\s["']?\Z""").search(before) is not None
+    return _credential_in(match.string, range(start, stop), position, is_apart=is_apart)
+
+
+def _credential_in(text: str, span: range, position: str, *, is_apart: bool = False) -> list[Secret]:
+    """Return the part of a value that a mask may hide: all of it, only its first word, or nothing.
+
+    `is_apart` says that a shell would take the value for a word of its own.
+    """
+    value = text[span.start : min(span.stop, span.start + MAX_LENGTH)]
+    if _compiled(_NO_CREDENTIAL).fullmatch(value):
+        return []
+    first, *others = _compiled(_BREAK).split(value)
+    if others and (_compiled(_RUNS_MORE).search(value) or any(_must_show(word, is_apart=True) for word in others)):
+        value = first
+    if len(value) < MIN_LENGTH or _must_show(first, is_apart=is_apart):
+        return []
+    if position == DOUBTFUL and _compiled(_IS_ORDINARY).fullmatch(value):
+        return []
+    return [Secret(CREDENTIAL if position == DOUBTFUL else position, value, span.start)]
+
+
+def _must_show(word: str, *, is_apart: bool) -> bool:
+    return bool(_compiled(_IS_ADDRESS).search(word) or (is_apart and _compiled(_IS_OPERAND).match(word)))

@@ -1,0 +1,273 @@
+"""The masker, through which all text passes that is stored or sent on.
+
+It replaces what `secrets` recognizes by a prefix, and what `credentials` recognizes by a position. A mask has one of
+three forms:
+
+* `[masked:KIND]` says nothing else. `mask_text` and `mask_document` write it in evidence, reasons, excerpts and logs.
+* `[masked:KIND:TAG]` stands in a tool call, which voters must be able to restore (see `call_masks`).
+* `[masked:KIND:LENGTH:DIGEST]` stands in a tool call before protocol 4, and in an ID that must stay distinct.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import islice
+from typing import Any, Final
+
+from agent_consensus.formats import tags
+from replication.protocol.schema import credentials
+from replication.protocol.schema.credentials import CREDENTIAL, DOUBTFUL, find_credentials, position_of
+from replication.protocol.schema.secrets import KINDS, Secret, find_secrets, secrets_within
+
+NUMBER: Final = "number"
+"""The kind of a mask that replaces a JSON number, such as a PIN."""
+
+_KINDS: Final = "|".join((*KINDS, credentials.PASSWORD, CREDENTIAL, credentials.JWT, NUMBER))
+MASK: Final = re.compile(
+    rf"\[masked:(?P<kind>{_KINDS})(?::(?P<tag>[0-9a-f]{{16}})|:[0-9]{{1,9}}:(?P<digest>[0-9a-f]{{32}}))?\]"
+)
+
+MAX_KNOWN: Final = 64
+"""The number of a call's credentials that are searched for inside other text. The rest match only a whole text."""
+
+_MAX_PASSES: Final = 4
+_WRAPPED: Final = frozenset({tags.VALUE, tags.MAP, "value", "old", "new", "current", "plain", "text"})
+"""The keys below a name such as `password` that still hold the credential."""
+_ENCODED: Final = frozenset({tags.BYTES, tags.TEXT, tags.INT, tags.DECIMAL})
+
+
+class Masker:
+    """Replaces the credentials in text and in JSON values.
+
+    Args:
+        mask_of: A function that returns the mask of a credential.
+        known: Credentials that get a mask wherever they stand as a word, even in prose.
+        escape: A function that is applied to each text first.
+    """
+
+    def __init__(
+        self, mask_of: Callable[[Secret], str], known: Collection[str] = (), escape: Callable[[str], str] = str
+    ) -> None:
+        self._mask_of = mask_of
+        self._known = known
+        self._escape = escape
+
+    def text(self, text: str, position: str = "", before: str = "") -> str:
+        """Mask a text that stands in a `position` of `credentials`, or that follows the text `before`."""
+        text = self._escape(text)
+        return replaced(text, find_all(text, self._known, position, before), self._mask_of)
+
+    def value(self, value: Any, name: str = "", before: str = "") -> Any:
+        """Mask the strings, keys and bytes of a JSON value that stands under a name, and a number if it is a PIN."""
+        position = name and position_of(name)
+        if isinstance(value, str):
+            return self.text(value, position, f"{name}: " if position else before)
+        if isinstance(value, list):
+            return self._items(value, name if position else "")
+        if isinstance(value, dict):
+            return self._members(value, name if position else "")
+        if type(value) is int and position not in ("", DOUBTFUL) and len(str(value)) >= credentials.MIN_LENGTH:
+            return self._mask_of(Secret(NUMBER, str(value), 0))
+        return value
+
+    def _items(self, items: list[Any], name: str) -> list[Any]:
+        """Mask a list, which can be a name with its value, or a program with its arguments."""
+        match items:
+            case [str(key), item] if not name and position_of(key) and _is_name_of(key, item):
+                return [self.text(key), self.value(item, key)]
+        words = (item[-credentials.MAX_NAME_LENGTH :] for item in items[:2] if isinstance(item, str))
+        program = " ".join(word for word in words if not word.startswith("-"))
+        masked = []
+        previous = ""
+        for item in items:
+            is_argument = isinstance(item, str) and (previous.startswith("-") or item.startswith("-"))
+            option = previous if previous.startswith("-") and "=" not in previous else ""
+            masked.append(self.value(item, name or option, f"{program} {option} " if is_argument else ""))
+            previous = item[-credentials.MAX_NAME_LENGTH :] if isinstance(item, str) else ""
+        return masked
+
+    def _members(self, members: dict[str, Any], name: str) -> dict[str, Any]:
+        match list(members.items()):
+            case [(tag, str(content))] if content and (tag == tags.SECRET or (name and tag in _ENCODED)):
+                is_masked = MASK.fullmatch(content := self._escape(content))
+                return {tag: content if is_masked else self._mask_of(Secret(CREDENTIAL, content, 0))}
+            case [(tags.BYTES | tags.TEXT as tag, str(encoded))] if (
+                changed := in_base64(encoded, self.text)
+            ) is not None:
+                return {tag: changed}
+        labels = [item for key, item in members.items() if key.lower() in ("name", "key") and isinstance(item, str)]
+        is_collection = name.lower().endswith("s") and not name.lower().endswith(("pass", "credentials"))
+        masked: dict[str, Any] = {}
+        for key, item in members.items():
+            if key in _WRAPPED and name:
+                below = name
+            elif key.lower() == "value" and labels:
+                below = labels[0]
+            else:
+                below = "token" if is_collection and not position_of(key) else key
+            shown = self.text(key)
+            while shown in masked or (shown != key and shown in members):  # Two keys can have the same mask.
+                shown += f" ({len(masked) + 1})"
+            masked[shown] = self.value(item, below)
+        return masked
+
+
+def _is_name_of(key: str, item: object) -> bool:
+    """Return whether a list of two is a name with its value. `["password", "email"]` is a list of names."""
+    return re.fullmatch(r"\w[\w.-]*+", key) is not None and not re.fullmatch("[a-z_]++", str(item)[:32])
+
+
+def find_all(text: str, known: Collection[str] = (), position: str = "", before: str = "") -> list[Secret]:
+    """Return everything in a text that needs a mask, in order and without overlaps. See `Masker`."""
+    found = list(find_secrets(text, is_strict=True))
+    shape = _blanked(MASK.sub(lambda mask: "\0" * len(mask[0]), text) if "[masked:" in text else text, found)
+    if positioned := find_credentials(shape, position, before):
+        found += positioned
+        shape = _blanked(shape, positioned)
+    for value in [shape] if shape in known else islice(known, MAX_KNOWN):
+        if copies := list(_copies(value, shape)):
+            found += copies
+            shape = _blanked(shape, copies)
+    return sorted(found, key=lambda secret: secret.start)
+
+
+def find_within(text: str, windows: Sequence[range], known: Collection[str] = ()) -> list[Secret]:
+    """Return what `find_all` finds in some ranges of a text, in order, without examining all of a long text."""
+    tokens = secrets_within(text, windows)
+    found = list(tokens)
+    stop = 0
+    for window in sorted(windows, key=lambda window: window.start):
+        if window.stop + credentials.MAX_LENGTH // 2 > stop:
+            start = max(window.start - credentials.MAX_LENGTH, 0)
+            stop = window.stop + credentials.MAX_LENGTH
+            found += (Secret(item.kind, item.value, start + item.start) for item in find_all(text[start:stop], known))
+    return credentials.merged(text, [secret for secret in found if any(map(secret.overlaps, windows))])
+
+
+def replaced(text: str, secrets: Iterable[Secret], mask_of: Callable[[Secret], str]) -> str:
+    """Return a text with a mask in place of each of its secrets, which must be in order."""
+    parts = []
+    start = 0
+    for secret in secrets:
+        parts += [text[start : secret.start], mask_of(secret)]
+        start = secret.stop
+    return "".join(parts) + text[start:]
+
+
+def _blanked(text: str, secrets: Iterable[Secret]) -> str:
+    return replaced(text, secrets, lambda secret: "\0" * len(secret.value))
+
+
+def _copies(value: str, text: str) -> Iterator[Secret]:
+    start = 0
+    while (start := text.find(value, start)) >= 0:
+        stop = start + len(value)
+        is_escaped = text[max(start - 2, 0) : start] in ("\\n", "\\t")
+        if (is_escaped or not text[max(start - 1, 0) : start].isalnum()) and not text[stop : stop + 1].isalnum():
+            yield Secret(CREDENTIAL, value, start)
+        start = stop
+
+
+def credentials_of(value: Any) -> Collection[str]:
+    """Return the credentials of a tool call that other text may repeat, in their plain and their JSON spelling.
+
+    A text that the call also has in the open is left out. An agent could otherwise hide a recipient in an explanation,
+    by passing it as a password too.
+    """
+    found: dict[str, None] = {}
+
+    def note(secret: Secret) -> str:
+        found.update(dict.fromkeys((secret.value, json.dumps(secret.value)[1:-1])))
+        return " "
+
+    masked = Masker(note).value(value)
+    if not found:
+        return {}
+    shown = set(texts_of(masked))
+    joined = json.dumps(masked, ensure_ascii=False)
+    hidden = [text for text in sorted(found, key=len, reverse=True) if text not in shown]
+    return dict.fromkeys([text for text in hidden[:MAX_KNOWN] if not any(_copies(text, joined))] + hidden[MAX_KNOWN:])
+
+
+def plain_mask(secret: Secret) -> str:
+    """Return the mask that shows only a credential's kind."""
+    return f"[masked:{secret.kind}]"
+
+
+def digest_mask(secret: Secret) -> str:
+    """Return the mask with a credential's length and unsalted digest."""
+    return f"[masked:{secret.kind}:{len(secret.value)}:{sha256(secret.value.encode()).hexdigest()[:32]}]"
+
+
+def mask_text(text: str, found: list[str] | None = None) -> str:
+    """Return a text with a mask in place of each recognized secret or password. Mask a text before you shorten it.
+
+    Args:
+        text: Any text. Masks that it already has stay unchanged.
+        found: A list to which each occurrence of a secret is added.
+    """
+
+    def mask_of(secret: Secret) -> str:
+        if found is not None:
+            found.append(secret.value)
+        return plain_mask(secret)
+
+    return str(_settled(Masker(mask_of).text, text))
+
+
+def mask_document(value: Any) -> Any:
+    """Return a JSON value, such as evidence, with plain masks. Masking the result changes nothing."""
+    return _settled(Masker(plain_mask).value, value)
+
+
+def mask_id(name: str) -> str:
+    """Mask an ID, such as that of a conversation, so that different IDs stay different."""
+    return Masker(digest_mask).text(name)
+
+
+def _settled(mask: Callable[[Any], Any], value: Any) -> Any:
+    """Mask a value until nothing changes. A mask can end a word, and so reveal another credential beside it."""
+    for _ in range(_MAX_PASSES):
+        if (masked := mask(value)) == value:
+            break
+        value = masked
+    return value
+
+
+def in_base64(encoded: str, change: Callable[[str], str]) -> str | None:
+    """Apply a function to the content of base64 as Latin-1 text. Return None if `encoded` is not canonical base64."""
+    with suppress(ValueError):
+        if b64encode(data := b64decode(encoded)).decode() == encoded:
+            return b64encode(change(data.decode("latin-1")).encode("latin-1")).decode()
+    return None
+
+
+def map_texts(value: Any, change: Callable[[str], str]) -> Any:
+    """Apply a function to each string and key in a JSON value, and to the content of each tag that has base64."""
+    if isinstance(value, str):
+        return change(value)
+    if isinstance(value, list):
+        return [map_texts(item, change) for item in value]
+    if not isinstance(value, dict):
+        return value
+    match list(value.items()):
+        case [(tags.BYTES | tags.TEXT as tag, str(encoded))] if (changed := in_base64(encoded, change)) is not None:
+            return {tag: changed}
+    return {change(key): map_texts(item, change) for key, item in value.items()}
+
+
+def texts_of(value: Any) -> list[str]:
+    """Return the texts in a JSON value that a masker searches."""
+    texts = []
+
+    def collect(text: str) -> str:
+        texts.append(text)
+        return text
+
+    map_texts(value, collect)
+    return texts
