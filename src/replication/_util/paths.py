@@ -127,7 +127,8 @@ def make_directory(path: Path, mode: int = 0o777, *, parents: bool = False) -> N
 
     with locate(path, visit=lambda step: create(step) if parents else None) as place:
         create(place, mode)
-        os.close(os.open(place.name, _ENTER | _link_flag(place), dir_fd=place.directory))
+        if not stat.S_ISDIR(os.lstat(place.name, dir_fd=place.directory).st_mode):
+            raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
 
 
 def claim_directory(path: Path, mode: int = 0o777, *, parents: bool = False) -> None:
@@ -177,16 +178,11 @@ def _read_link(place: Place) -> str:
     if own_process and os.path.samestat(link, own_process):  # In a container, it can seem to belong to another user.
         return ""
     directory = Path(place.path).parent
-    if _is_foreign(Path(place.path), link) or (link.st_nlink > 1 and _is_open_to_others(directory, parent)):
+    if _is_foreign(place.path, link) or (link.st_nlink > 1 and _is_open_to_others(directory, parent)):
         raise _refusal(f"{place.path} is a link that uid {link.st_uid} owns")
     if problem := _control(directory, parent):
         raise _refusal(f"{place.path} is a link in a directory that {problem}")
     return "" if own_process and link.st_dev == own_process.st_dev else os.readlink(place.name, dir_fd=place.directory)
-
-
-def _link_flag(place: Place) -> int:
-    """Return `O_NOFOLLOW`, unless `locate` has ended at a link that it leaves to the kernel."""
-    return 0 if place.status and stat.S_ISLNK(place.status.st_mode) else os.O_NOFOLLOW
 
 
 def _open(path: str | os.PathLike[str], flags: int, mode: int) -> int:
@@ -196,7 +192,9 @@ def _open(path: str | os.PathLike[str], flags: int, mode: int) -> int:
             _require_genuine(place, place.status, place.status.st_nlink, is_written=is_written)
         else:
             flags |= os.O_NONBLOCK  # A pipe may take the file's place. Regular files ignore this flag.
-        descriptor = os.open(place.name, flags & ~os.O_TRUNC | _link_flag(place), mode, dir_fd=place.directory)
+        if not (place.status and stat.S_ISLNK(place.status.st_mode)):  # `locate` leaves only descriptors to the kernel.
+            flags |= os.O_NOFOLLOW
+        descriptor = os.open(place.name, flags & ~os.O_TRUNC, mode, dir_fd=place.directory)
         cleanup.callback(os.close, descriptor)
         # A name that has just been removed still counts, or removing a hard link in time would hide it.
         entry, status = _lstat(place.directory, place.name), os.fstat(descriptor)
@@ -210,7 +208,7 @@ def _open(path: str | os.PathLike[str], flags: int, mode: int) -> int:
 
 def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_written: bool) -> None:
     """Refuse a file that another user can have planted. `names` is its number of hard links."""
-    is_foreign, is_regular = _is_foreign(Path(place.path), status), stat.S_ISREG(status.st_mode)
+    is_foreign, is_regular = _is_foreign(place.path, status), stat.S_ISREG(status.st_mode)
     if stat.S_ISDIR(status.st_mode) or not (is_foreign or names > 1):
         return
     parent = os.lstat(".", dir_fd=place.directory)
@@ -228,10 +226,10 @@ def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_wri
         raise _refusal(f"{place.path} {problem}, belongs to uid {status.st_uid}, and is in a directory of other users")
 
 
-def _is_foreign(path: Path, status: os.stat_result) -> bool:
+def _is_foreign(path: str | Path, status: os.stat_result) -> bool:
     """Return whether a file belongs to another user. In a user namespace, root's files belong to the owner of /."""
     is_own = status.st_uid in (0, os.geteuid()) or status.st_uid in (caller()[0], Path("/").stat().st_uid)
-    return not is_own and not is_host_file(path, status)
+    return not is_own and not is_host_file(Path(path), status)
 
 
 def _control(directory: Path, status: os.stat_result) -> str:

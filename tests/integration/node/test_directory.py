@@ -208,8 +208,11 @@ def test_check_node_dir_with_file_writable_by_other_users_raises(node_dir: NodeD
     check_node_dir(node_dir.path)  # Other users cannot reach the file.
 
 
-def test_network_exposed_node_rejects_world_writable_parent_directory(node_dir: NodeDirectory) -> None:
-    """Loopback clusters are local tests, which users create in any directory."""
+def test_network_exposed_node_rejects_world_writable_parent_directory(
+    node_dir: NodeDirectory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Loopback clusters are local tests, which users create in any directory, and root on any container's mount."""
+    monkeypatch.setattr("replication._util.paths.is_container_mount", lambda _: True)
     node_dir.path.parent.chmod(0o777)
     check_node_dir(node_dir.path)
     write_config(node_dir.config, NodeConfig("node-1", "0.0.0.0:7001"))

@@ -178,7 +178,7 @@ def _read(node_dir: NodeDirectory, required: Sequence[Path], *protected: Path) -
     genesis = load_genesis(node_dir.genesis)  # Read first, because an unsupported version explains all other errors.
     config = read_config(node_dir.config)
     inputs = input_files(node_dir.path, config)
-    if not is_loopback(split_address(config.listen)[0]):  # Local test clusters can be in any directory.
+    if not is_loopback(split_address(config.listen)[0]):  # Only root needs a safe place for a local test cluster.
         require_safe_parents(node_dir.path)
     require_protected(
         node_dir.path, node_dir.config, node_dir.genesis, node_dir.ca_certificate_file, *protected, *inputs
