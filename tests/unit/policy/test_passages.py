@@ -115,7 +115,7 @@ def test_secrets_within_a_window_include_tokens_at_its_edges() -> None:
 
 def test_passage_of_value_inside_a_secret_marks_the_mask() -> None:
     [passage] = explained(ran("read", TOKEN), to=TOKEN[10:22]).passages
-    assert sketch(passage) == f"<{next(find_secrets(TOKEN)).mask}>"
+    assert sketch(passage) == "<[masked:github-token]>"
 
 
 @given(st.lists(st.sampled_from([TOKEN, KEY, PADDED_KEY, "ghp_", " ", " " * 5000]), min_size=1).map("".join), st.data())

@@ -10,6 +10,7 @@ Before protocol 4 there is no salt. Only the secrets with a prefix are masked th
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from hashlib import blake2b, sha256
@@ -20,8 +21,17 @@ from agent_consensus.formats.canonical import canonical_json, parse_canonical
 from replication._util.errors import MalformedError
 from replication._util.patterns import atomic_repeat
 from replication.errors import CanonicalJSONError
-from replication.protocol.schema.credentials import may_have_credentials
-from replication.protocol.schema.masks import MASK, NUMBER, Masker, digest_mask, map_texts, replaced, texts_of
+from replication.protocol.schema.credentials import CREDENTIAL, may_have_credentials, merged
+from replication.protocol.schema.masks import (
+    MASK,
+    NUMBER,
+    Masker,
+    digest_mask,
+    find_within,
+    map_texts,
+    replaced,
+    texts_of,
+)
 from replication.protocol.schema.secrets import KINDS, PREFIXES, Secret, find_secrets, sample_secret
 
 # Text that only looks like a mask is escaped with "not-", so that unmasking leaves it alone.
@@ -102,6 +112,8 @@ def unmask_fields(masked: Sequence[bytes], secrets: Sequence[str], salt: str) ->
     Raises:
         MalformedError: A secret is missing, is not masked or does not match its mask.
     """
+    if not any(_may_change(raw, salt) for raw in masked):
+        return list(masked)
     tag_of = _tagger(salt)
     by_tag = {tag_of(secret): secret for secret in secrets}
     room = sum(map(len, secrets))
@@ -144,25 +156,61 @@ def is_salted(masked: bytes) -> bool:
     return any(mask["tag"] for text in texts_of(parse_canonical(masked)) for mask in MASK.finditer(text))
 
 
-def linking_masker(salt: str, known: Collection[str] = ()) -> Masker:
-    """Return a masker for a recording. Equal secrets get equal tags, which only `with_stand_ins` reverses."""
-    return Masker(lambda secret: f"[masked:{secret.kind}:{keyed_digest(salt, secret.value)[:16]}]", known, _escaped)
+def linking_masker(salt: str, known: Collection[str] = (), spares: Callable[[Secret], object] = lambda _: 0) -> Masker:
+    """Return a masker for a recording. Equal secrets get equal tags, which only `with_stand_ins` reverses.
+
+    `spares` receives each secret, and returns whether it stays as it is.
+    """
+
+    def mask_of(secret: Secret) -> str:
+        # A key that is cut off is no secret to the checks, so its stand-in must not be one either.
+        kind = CREDENTIAL if secret.kind in KINDS and not any(find_secrets(secret.value)) else secret.kind
+        tag = keyed_digest(salt, secret.value.rstrip(".!?:"))[:16]  # In prose, a password can end a sentence.
+        return secret.value if spares(secret) else f"[masked:{kind}:{tag}]"
+
+    return _LinkingMasker(mask_of, known, _escaped)
+
+
+class _LinkingMasker(Masker):
+    """Also masks a known number, and searches a long text in steps, because a search stops all other threads."""
+
+    _STEP: Final = 128 * 1024
+
+    def text(self, text: str, position: str = "", before: str = "") -> str:
+        if len(text) <= self._STEP:
+            return super().text(text, position, before)
+        text = self._escape(text)
+        windows = (range(start, start + self._STEP) for start in range(0, len(text), self._STEP))
+        found = [secret for window in windows for secret in find_within(text, [window], self._known)]
+        return replaced(text, merged(text, found), self._mask_of)
+
+    def value(self, value: Any, name: str = "", before: str = "") -> Any:
+        is_known = type(value) is int and str(value) in self._known
+        return self._mask_of(Secret(NUMBER, str(value), 0)) if is_known else super().value(value, name, before)
 
 
 def with_stand_ins(value: Any) -> Any:
     """Replace the masks in a JSON value by invented secrets of the same kinds. Equal tags get equal secrets."""
-    if isinstance(value, list):
-        return list(map(with_stand_ins, value))
-    if isinstance(value, dict) and tags.RESERVED_KEYS.isdisjoint(value):
-        return {_unmask(key, _stand_in): with_stand_ins(item) for key, item in value.items()}
-    is_number = isinstance(value, str) and _NUMBER_MASK.fullmatch(f'"{value}"')
-    return int(_unmask(value, _stand_in)) if is_number else _unmask(value, _stand_in)
+    match value:
+        case list():
+            return list(map(with_stand_ins, value))
+        case dict() if tags.RESERVED_KEYS.isdisjoint(value) or tags.CLASS in value or tags.MAP in value:
+            return {_unmask(key, _stand_in): with_stand_ins(item) for key, item in value.items()}
+        case {tags.BYTES: str(mask)} if len(value) == 1 and MASK.fullmatch(mask):
+            return {tags.BYTES: b64encode(with_stand_ins(mask).encode()).decode()}
+        case str() if _NUMBER_MASK.fullmatch(f'"{value}"'):
+            return int(_unmask(value, _stand_in))
+    return _unmask(_NUMBER_MASK.sub(r"\1", value) if isinstance(value, str) else value, _stand_in)
 
 
 def _stand_in(mask: re.Match[str]) -> str:
     """Return a token of the mask's kind, or else digits, which are valid JSON both inside and outside quotes."""
     digest = mask["digest"] or 2 * (mask["tag"] or 16 * "0")
-    return sample_secret(mask["kind"], digest) if mask["kind"] in KINDS else str(10**14 + int(digest, 16) % 10**14)
+    return sample_secret(mask["kind"], digest) if mask["kind"] in KINDS else f"73196{int(digest, 16) % 10**11:011}"
+
+
+STAND_IN: Final = re.compile("73196[0-9]{11}")
+"""What `with_stand_ins` writes for a credential without a prefix."""
 
 
 def hides_address(masked: str) -> bool:

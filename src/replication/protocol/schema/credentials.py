@@ -11,8 +11,8 @@ takes linear time. NUL stands for text that has a mask already, and belongs to n
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
-from functools import cache, lru_cache, partial
+from collections.abc import Callable, Iterable, Iterator
+from functools import cache, lru_cache
 from typing import Final, NamedTuple
 
 from replication._util.patterns import atomic_repeat
@@ -32,10 +32,12 @@ MAX_LENGTH: Final = 8192
 MAX_NAME_LENGTH: Final = 48
 
 _SUFFIX: Final = r"(?:[_.-]?(?:base|code|confirm(?:ation)?|data|hash|new|old|string|value|\d))?s?"
-_NAME_HINT: Final = (
-    "(?:pass(?:word|wd|phrase|code)?|pwd?|pin|otp|cv[cv]|secret|key|token|credential|auth(?:orization)?|cookie"
-    f"|sig(?:nature)?){_SUFFIX}(?![a-z])"
+_NAME_HINT: Final = "|".join(
+    f"{stem}(?:word|wd|d|phrase|code|nature|orization)?{_SUFFIX}(?![a-z])"
+    for stem in ("pass", "pw", "pin", "otp", "cv[cv]", "secret", "key", "token", "credential", "auth", "cookie", "sig")
 )
+"""What every name contains. The search is fast only if each alternative starts with a letter, and not with a group."""
+
 _URL_HINT: Final = r"://(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
 _WORD_START: Final = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z]))|(?<=\\[nrt]))"
 _NAME: Final = rf"""(?=[acekmoprst])
@@ -54,7 +56,7 @@ _QUOTE: Final = r"""(?:\\{0,7}+["'])"""
 """A quote, which is escaped if the text is itself quoted, as JSON often is."""
 
 _WORD: Final = atomic_repeat(
-    r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-]) | \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26)"""
+    r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-])(?![a-z_]{1,40}+=[^=]) | \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26)"""
     r"| \?(?![\w-]{1,40}=)"
 )
 _QUOTED: Final = atomic_repeat(r"(?!(?P=quote)) (?:\\[^\n\0]|[^\n\0])")
@@ -64,21 +66,16 @@ _VALUE: Final = rf"""
       | (?<==) \{{ (?P<braced>[^\n\0{{}}"':]++) \}} (?=;)
       | {_QUOTE}?+ (?![{{\[=:]|{_CODE}) (?P<word>{_WORD}) )"""
 
-_SEPARATOR: Final = rf"""
+_NAME_WITH_SEPARATOR: Final = rf"""(?P<name>{_NAME})
     (?: {_QUOTE}? \]? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
       | > (?=[^<>\n]{{1,200}}+</)
       | {_QUOTE}? (?:[,\s]|\\n){{1,40}}+ {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
       | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
-_TAKES_LOOSE_VALUE: Final = r"""
-    (?: (?<![^\s"'`]) --?[\w-]*+ | \b(?:set|setx|setenv|env)[ ]++[a-z]++[_.][\w.-]++ | requirepass
-      | \b(?:machine[ ]\S++|default)\s++login[ ]\S++\s++password | (?P<pair>[\[(]\\*["'])\w[\w-]*+ ) \Z"""
-"""What ends with a name that needs no colon or equals sign: an option, a setting, or the first item of a pair."""
-
-_IS_PLACE: Final = r"\w[/:]\w*+\Z"
-"""What ends with a name that belongs to a path or a resource, as in `/etc/passwd: denied`."""
+_IS_NO_NAME: Final = r"""\w[/:]\w*+:\Z | ://[^/?\#;,"'\\]*+\Z | \A\w++=\w*+:\Z"""
+"""A word that ends like a name with its separator, but is a path, a host or a value, as in `/etc/passwd: denied`."""
 
 _KEY_LINES: Final = atomic_repeat(r"(?:\s|\\++[nr]){1,40}+ [a-z0-9+/]{40,}+")
-_COMMAND: Final = atomic_repeat(r"[^\n;|&\\] | \\[^n]")
+_COMMAND: Final = atomic_repeat(r"[^\n;|&\\] | \\\\\\n | \\[^n]")
 _OPTIONS: Final = {
     "mysql|mariadb": r"\s(?-i:-p)(?!\s)",
     "sshpass|mongo|login": r"\s(?-i:-p)[ ]*+",
@@ -134,7 +131,7 @@ _RULES: Final = (
 
 _COOKIES: Final = rf"cookie {_QUOTE}? [ :=]++ {_QUOTE}?" + atomic_repeat(rf"[\w.-]++ = {_WORD} (?:;[ ]?)?")
 
-_ANY_HINT: Final = re.compile("|".join({_NAME_HINT, *_OPTIONS, *(rule.hint for rule in _RULES)}).encode())
+_ANY_HINT: Final = "|".join(dict.fromkeys((_NAME_HINT, *_OPTIONS, *(rule.hint for rule in _RULES))))
 
 _BREAK: Final = r"[\s\0;&|<>`,] | \$[({]"
 _RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
@@ -142,7 +139,7 @@ _RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
 
 _NO_CREDENTIAL: Final = r"""
     true|false|null|none|nil|undefined|yes | [*xX.\u2022\u2026]++ | (?-i:\$[A-Z_][A-Z0-9_]*+|%[A-Z_]++%) | \{.*\} | <.*>"""
-_IS_ORDINARY: Final = r".{0,7} | (?-i:[A-Za-z][a-z_-]{0,18}) | \d{1,11} | 0x[0-9a-f]{40} | .*\s.*"
+_IS_ORDINARY: Final = r".{0,7} | (?-i:[A-Za-z][a-z_-]{0,18}) | \d{1,11} | [\w.-]++=[^=].* | 0x[0-9a-f]{40} | .*\s.*"
 
 _IS_ADDRESS: Final = r"""
     :// | @[\w-]++(?:\.[\w-]++)*?\.[a-z]{2,24}(?![\w-]) | \A(?:~|\.\.?)?/(?-i:[a-z._-]++(?:/|\Z)|\Z) | \A[a-z]:\\
@@ -154,7 +151,7 @@ _PROGRAMS: Final = (
 )
 _IS_OPERAND: Final = rf"""
     \A(?: (?:[\w-]++\.){{1,8}}[a-z]{{2,12}}(?:[:/]|\Z) | (?:--?[a-z]{{1,16}}|(?-i:{_PROGRAMS})|localhost)\Z
-         | (?:~|\.\.?)/ | (?:host|server|to|url|user)[=:] )"""
+         | (?:~|\.\.?)/ | /[a-z._-]{{1,24}}+(?:/|\Z) | (?:host|server|to|url|user)[=:] )"""
 """What a shell could take for a host, an option, a path or a command, if it stands as a word of its own."""
 
 
@@ -164,9 +161,14 @@ def _compiled(pattern: str) -> re.Pattern[str]:
     return re.compile(pattern, re.VERBOSE | re.IGNORECASE | re.ASCII)
 
 
+@cache
+def _hint_search(hint: str) -> Callable[[bytes], object]:
+    return re.compile(hint.encode()).search
+
+
 def may_have_credentials(encoded: bytes) -> bool:
     """Return False if text or JSON certainly has no credential. This is much faster than a search."""
-    return _ANY_HINT.search(encoded.lower()) is not None
+    return _hint_search(_ANY_HINT)(encoded.lower()) is not None
 
 
 def position_of(name: str) -> str:
@@ -186,11 +188,12 @@ def find_credentials(text: str, position: str = "", before: str = "") -> list[Se
     Args:
         text: Any text.
         position: The result of `position_of` if the whole text is the value under a name.
-        before: The text that it follows, such as its name or the earlier arguments of a command.
+        before: The text that it follows, which is its name with ": ", or the earlier arguments of a command.
     """
-    found = _credential_in(text, range(len(text)), position) if position else []
+    is_operand = bool(before) and not before.endswith(": ")
+    found = _credential_in(text, range(len(text)), position, is_apart=is_operand) if position else []
     if may_have_credentials(encoded := (whole := before + text).encode("ascii", "replace")):
-        searched = (item for item in _search(whole, encoded.lower().decode()) if item.start >= len(before))
+        searched = (item for item in _search(whole, encoded.lower()) if item.start >= len(before))
         found += (Secret(item.kind, item.value, item.start - len(before)) for item in searched)
     return merged(text, found)
 
@@ -206,8 +209,10 @@ def merged(text: str, candidates: Iterable[Secret]) -> list[Secret]:
     return [Secret(kind, text[start:stop], start) for kind, start, stop in spans]
 
 
-def _search(text: str, lowered: str) -> Iterator[Secret]:
-    applies = partial(re.search, string=lowered)
+def _search(text: str, lowered: bytes) -> Iterator[Secret]:
+    def applies(hint: str) -> object:
+        return _hint_search(hint)(lowered)
+
     for rule in _RULES:
         for match in _compiled(rule.pattern).finditer(text) if applies(rule.hint) else ():
             yield from _credential_of(match, rule.kind)
@@ -226,20 +231,27 @@ def _search(text: str, lowered: str) -> Iterator[Secret]:
 def _named(text: str) -> Iterator[Secret]:
     """Yield the credentials that follow their names, as in `password=`, `"api_key": ` and `--token `."""
     start = 0
-    while name := _compiled(f"(?P<name>{_NAME}){_SEPARATOR}").search(text, start):
-        start = name.end()
-        position = next(kind for kind in (PASSWORD, CREDENTIAL, DOUBTFUL) if name[kind])
-        before = text[max(name.start() - 3 * MAX_NAME_LENGTH, 0) : name.end("name")]
-        if name["loose"]:
-            context = _compiled(_TAKES_LOOSE_VALUE).search(before)
-            if context is None and not (position == PASSWORD and text.startswith("'", start)):
-                continue
-            position = DOUBTFUL if context and context["pair"] else position
-        elif text.startswith(":", name.end("name")) and _compiled(_IS_PLACE).search(before):
+    while name := _compiled(_NAME_WITH_SEPARATOR).search(text, start):
+        start, end = name.end(), name.end("name")
+        position = PASSWORD if name[PASSWORD] else CREDENTIAL if name[CREDENTIAL] else DOUBTFUL
+        words = text[max(end - 3 * MAX_NAME_LENGTH, 0) : end].replace("\\n", " ").rsplit(maxsplit=5)
+        if _compiled(_IS_NO_NAME).search(words[-1][-MAX_NAME_LENGTH:] + text[end]):
             continue
+        if name["loose"] and not _takes_operand(words) and not (name[PASSWORD] and text.startswith("'", start)):
+            if not _compiled(r"""[\[(]\\*["'][\w-]++\Z""").search(words[-1][-MAX_NAME_LENGTH:]):
+                continue
+            position = DOUBTFUL  # The first of two items can be a name with its value, or one name among others.
         if value := _compiled(_VALUE).match(text, start):
             yield from _credential_of(value, position)
             start = value.end() if value["word"] else start  # Quoted text can have names of its own.
+
+
+def _takes_operand(words: list[str]) -> bool:
+    """Return whether the last word is a name that needs no colon or equals sign: an option, or a known setting."""
+    name = words[-1].replace("'", '"').rpartition('"')[2]
+    is_setting = words[-2:-1] in (["set"], ["setx"], ["setenv"], ["ENV"]) and "_" in name
+    is_netrc = words[-3:-2] == ["login"] and ("machine" in words or "default" in words)
+    return name.startswith("-") or name == "requirepass" or is_setting or is_netrc
 
 
 def _credential_of(match: re.Match[str], position: str) -> list[Secret]:
@@ -247,6 +259,8 @@ def _credential_of(match: re.Match[str], position: str) -> list[Secret]:
     start, stop = match.span(group)
     if group == "whole":
         return [Secret(position, match[group], start)]
+    if stop - start < MIN_LENGTH:
+        return []
     before = match.string[max(start - 3, 0) : start]
     is_apart = group != "inside" and _compiled(r"""(?<!["'][:=,])\s["']?\Z""").search(before) is not None
     return _credential_in(match.string, range(start, stop), position, is_apart=is_apart)
@@ -262,7 +276,7 @@ def _credential_in(text: str, span: range, position: str, *, is_apart: bool = Fa
         return []
     first, *others = _compiled(_BREAK).split(value)
     if others and (_compiled(_RUNS_MORE).search(value) or any(_must_show(word, is_apart=True) for word in others)):
-        value = first
+        value, is_apart = first, is_apart or text[span.start + len(first)] == " "
     if len(value) < MIN_LENGTH or _must_show(first, is_apart=is_apart):
         return []
     if position == DOUBTFUL and _compiled(_IS_ORDINARY).fullmatch(value):

@@ -59,6 +59,8 @@ class Masker:
 
     def text(self, text: str, position: str = "", before: str = "") -> str:
         """Mask a text that stands in a `position` of `credentials`, or that follows the text `before`."""
+        if len(text) < credentials.MIN_LENGTH:
+            return text
         text = self._escape(text)
         return replaced(text, find_all(text, self._known, position, before), self._mask_of)
 
@@ -66,7 +68,7 @@ class Masker:
         """Mask the strings, keys and bytes of a JSON value that stands under a name, and a number if it is a PIN."""
         position = name and position_of(name)
         if isinstance(value, str):
-            return self.text(value, position, f"{name}: " if position else before)
+            return self.text(value, position, before or (position and f"{name}: "))
         if isinstance(value, list):
             return self._items(value, name if position else "")
         if isinstance(value, dict):
@@ -119,7 +121,7 @@ class Masker:
 
 def _is_name_of(key: str, item: object) -> bool:
     """Return whether a list of two is a name with its value. `["password", "email"]` is a list of names."""
-    return re.fullmatch(r"\w[\w.-]*+", key) is not None and not re.fullmatch("[a-z_]++", str(item)[:32])
+    return re.fullmatch(r"\w[\w.-]*+", key) is not None and not re.fullmatch("[a-z_.-]++", str(item)[:32])
 
 
 def find_all(text: str, known: Collection[str] = (), position: str = "", before: str = "") -> list[Secret]:

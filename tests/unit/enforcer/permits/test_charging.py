@@ -80,7 +80,7 @@ class Cluster(PermitEnforcer):
         self.gate = cast("Any", gate)
         self._cluster = builder.genesis.cluster
         fake: Any = self
-        self.requester = PermitRequester("gateway", "", self.gate, fake, Approvals(fake, builder.genesis))
+        self.requester = PermitRequester("gateway", "", self.gate, fake, Approvals(fake, builder.genesis), "key")
         self.pending = PendingCalls(self.gate, fake, self.requester, fake, fake, fake)
 
     def may_contain(self, key: str) -> bool:

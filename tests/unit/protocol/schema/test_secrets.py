@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 from base64 import b64encode
 from hashlib import sha256
 from typing import Any
@@ -13,46 +14,54 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec import Raw
+from msgspec import Raw, structs
 from tests.support.enforcer.permits import request_for
 from tests.support.protocol.sample_secrets import BODY, KEY, SECRETS, TOKEN, shows_secret
 
 from agent_consensus.formats import tags
 from agent_consensus.values import encode_arguments
 from replication._util.errors import MalformedError
-from replication._util.logs import LineFormatter
 from replication.errors import InvalidToolCallError
 from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
 from replication.node.core.tool_calls.verdict_memory import is_repeatable
+from replication.node.setup.log_lines import LineFormatter
 from replication.policy.result import Answer, Evaluation
-from replication.protocol.schema.secrets import (
-    KINDS,
-    find_secrets,
+from replication.protocol.schema.call_masks import (
     hides_address,
-    mask_json,
-    mask_text,
-    unmask_json,
+    mask_fields,
+    mask_tokens,
+    unmask_fields,
     with_stand_ins,
 )
+from replication.protocol.schema.masks import mask_document, mask_text
+from replication.protocol.schema.secrets import KINDS, find_secrets
 from replication.protocol.schema.tool_calls.permits import (
     Permit,
     PermitRequest,
     VerdictValue,
     approved_arguments,
     mask_request,
+    read_envelope,
     read_request,
+    unmask_request,
 )
 
 CLUSTER = "0" * 64
 MASK = f"[masked:github-token:40:{sha256(TOKEN.encode()).hexdigest()[:32]}]"
 
 
-def masked_request(**arguments: Any) -> PermitRequest:
-    return mask_request(request_for(CLUSTER, 0, arguments=Raw(encode_arguments(arguments))))
+SIDECAR_KEY = "5a" * 32
+both_protocols = pytest.mark.parametrize("key", ["", SIDECAR_KEY], ids=["protocol 3", "protocol 4"])
 
 
-def test_mask_has_kind_length_and_digest() -> None:
-    assert mask_text(f"Bearer {TOKEN}; rm x") == f"Bearer {MASK}; rm x"
+def masked_request(key: str = SIDECAR_KEY, /, **arguments: Any) -> PermitRequest:
+    return mask_request(request_for(CLUSTER, 0, arguments=Raw(encode_arguments(arguments))), key)
+
+
+def test_mask_has_a_digest_only_in_a_call_before_protocol_4() -> None:
+    text = f"Bearer {TOKEN}; password=hunter2"
+    assert mask_text(text) == "Bearer [masked:github-token]; password=[masked:password]"
+    assert json.loads(bytes(masked_request("", text=text).arguments)) == {"text": f"Bearer {MASK}; password=hunter2"}
     assert not shows_secret(repr(list(find_secrets(TOKEN))))
 
 
@@ -120,8 +129,8 @@ def test_find_secrets_in_pem_block_requires_the_structure_of_a_key(label: str, d
 
 def test_mask_json_with_secret_in_place_of_base64_masks_it() -> None:
     """A lenient base64 decoder accepts this text, and finds no secret in the bytes that it returns."""
-    masked = mask_json(json.dumps({tags.BYTES: f"{TOKEN}="}, separators=(",", ":")).encode(), [])
-    assert json.loads(masked) == {tags.BYTES: f"{MASK}="}
+    assert mask_tokens({tags.BYTES: f"{TOKEN}="}) == {tags.BYTES: f"{MASK}="}
+    assert mask_document({tags.BYTES: f"{TOKEN}="}) == {tags.BYTES: "[masked:github-token]="}
 
 
 @pytest.mark.parametrize(
@@ -136,8 +145,8 @@ def test_mask_json_with_secret_in_place_of_base64_masks_it() -> None:
         MASK,
     ],
 )
-def test_mask_text_without_recognized_secret_hides_nothing(text: str) -> None:
-    assert mask_text(text) == text
+def test_find_secrets_without_the_form_of_a_secret_finds_nothing(text: str) -> None:
+    assert not list(find_secrets(text))
 
 
 TEXTS = st.lists(
@@ -153,16 +162,17 @@ VALUES = st.recursive(
 @given(VALUES)
 def test_unmask_restores_any_arguments_so_that_none_can_imitate_a_mask(value: Any) -> None:
     original = encode_arguments({"value": value, "real": TOKEN, "imitation": MASK})
-    found: list[str] = []
-    assert unmask_json(mask_json(original, found), found) == original
+    for salt in ("", "salt"):
+        assert unmask_fields(*mask_fields([original], salt), salt) == [original]
 
 
 @pytest.mark.parametrize(
     "value", [{TOKEN: 1}, {1: KEY}, b"\xff" + TOKEN.encode(), TOKEN + "\ud800", (KEY,), KEY + " " * 70_000], ids=type
 )
-def test_mask_request_leaves_no_secret_in_any_form_or_field(value: Any) -> None:
+@both_protocols
+def test_mask_request_leaves_no_secret_in_any_form_or_field(value: Any, key: str) -> None:
     raw = Raw(encode_arguments({"value": value}))
-    request = mask_request(request_for(CLUSTER, 0, arguments=raw, context=raw, request=raw))
+    request = mask_request(request_for(CLUSTER, 0, arguments=raw, context=raw, request=raw), key)
     assert not shows_secret(request.line.decode() + repr(request))
 
 
@@ -180,7 +190,46 @@ def test_mask_request_leaves_no_secret_in_any_form_or_field(value: Any) -> None:
 )
 def test_unmask_with_wrong_masks_or_secrets_is_refused(text: str, secrets: list[str]) -> None:
     with pytest.raises(MalformedError):
-        unmask_json(encode_arguments({"text": text}), secrets)
+        unmask_fields([encode_arguments({"text": text})], secrets, "")
+
+
+def received(request: PermitRequest, secrets: str | None = None, **changes: Any) -> PermitRequest:
+    copy = read_envelope(structs.replace(request, **changes).line, request.secrets if secrets is None else secrets)
+    unmask_request(copy, needs_salt=True)
+    return copy
+
+
+def test_voter_restores_a_salted_call_only_with_its_own_salt_and_secrets() -> None:
+    request = masked_request(password="hunter2", pin=4821)
+    assert json.loads(bytes(received(request).restored["arguments"])) == {"password": "hunter2", "pin": 4821}
+    other_salt = request.secrets.replace(request.keys.salt, "0" * 32)
+    for secrets in ("", other_salt, *(request.secrets.replace("4821", text) for text in ("4822", "[", '"4821"'))):
+        with pytest.raises(MalformedError):
+            received(request, secrets)
+
+
+@pytest.mark.parametrize("arguments", [{"password": "hunter2"}, {"text": TOKEN}])
+def test_voter_under_protocol_4_refuses_the_masks_of_protocol_3(arguments: dict[str, str]) -> None:
+    with pytest.raises(MalformedError):
+        received(masked_request("", **arguments))
+
+
+def test_equal_calls_share_neither_a_mask_nor_the_hash_of_their_conversation() -> None:
+    head, raw = "ab" * 32, Raw(encode_arguments({"pin": "4821", "text": TOKEN}))
+    calls = [request_for(CLUSTER, 0, arguments=raw, call_id=nonce, transcript=head) for nonce in "ab"]
+    first, second = (mask_request(call, SIDECAR_KEY) for call in calls)
+    assert not set(re.findall(r"[0-9a-f]{16,}", f"{bytes(first.arguments)!r} {first.transcript} {head}")) & set(
+        re.findall(r"[0-9a-f]{16,}", f"{bytes(second.arguments)!r} {second.transcript}")
+    )
+    assert received(first).head == head
+    assert first.keys.salt.encode() not in first.line
+    with pytest.raises(MalformedError):
+        received(first, first.secrets.replace(head, "cd" * 32))
+
+
+def test_call_whose_secrets_do_not_fit_into_a_message_is_refused() -> None:
+    with pytest.raises(MalformedError, match="too many secrets"):
+        masked_request(text="pin=123 " * 6000)
 
 
 @pytest.mark.parametrize("name", ["agent", "tool"])
@@ -196,14 +245,15 @@ def test_read_request_with_empty_request_written_out_is_refused() -> None:
         read_request(line.replace(b'"requested_ms"', b'"request":{},"requested_ms"'))
 
 
-def test_approved_arguments_take_their_secrets_from_the_retry() -> None:
-    permit = Permit(masked_request(id=1, token=TOKEN), {})
-    assert json.loads(approved_arguments(permit, encode_arguments({"id": 2, "token": TOKEN}))) == {
+@both_protocols
+def test_approved_arguments_take_their_secrets_from_the_retry(key: str) -> None:
+    permit = Permit(masked_request(key, id=1, token=TOKEN), {})
+    assert json.loads(approved_arguments(permit, encode_arguments({"id": 2, "token": TOKEN}), SIDECAR_KEY)) == {
         "id": 1,
         "token": TOKEN,
     }
     with pytest.raises(InvalidToolCallError):
-        approved_arguments(permit, encode_arguments({"id": 1, "token": TOKEN + "0"}))
+        approved_arguments(permit, encode_arguments({"id": 1, "token": TOKEN + "0"}), SIDECAR_KEY)
 
 
 def test_stand_in_is_a_secret_of_the_same_kind() -> None:
@@ -254,4 +304,4 @@ def test_voter_does_not_judge_masked_form_of_pending_call() -> None:
 
 
 def test_log_line_is_masked() -> None:
-    assert MASK in LineFormatter("node-1", mask=mask_text).format(logging.makeLogRecord({"name": "a", "msg": TOKEN}))
+    assert MASK in LineFormatter("node-1").format(logging.makeLogRecord({"name": "a", "msg": TOKEN}))
