@@ -1,6 +1,6 @@
 """Measures the masker on ordinary calls, and on hostile text at two sizes.
 
-    python -m tests.benchmarks.bench_masks
+    python -m tests.benchmarks.bench_masks [--traces FILE.jsonl.xz...]
 
 Each hostile text repeats a few pieces that start, continue or almost end a match. Its time should grow with its size.
 """
@@ -8,16 +8,22 @@ Each hostile text repeats a few pieces that start, continue or almost end a matc
 from __future__ import annotations
 
 import argparse
+import json
+import lzma
 import random
 import time
+from collections import Counter
 from functools import partial
 
 from tests.support.protocol.sample_credentials import IN_TEXT
 
+from agent_consensus.formats.messages import entries_of_message
+from agent_consensus.formats.transcripts import EntryKind
 from agent_consensus.values import encode_arguments
 from replication._util.limits import MAX_EVIDENCE_BYTES
 from replication.protocol.schema.call_masks import mask_fields
-from replication.protocol.schema.masks import mask_document
+from replication.protocol.schema.masks import Masker, mask_document, plain_mask
+from replication.protocol.schema.tool_calls.recorded_credentials import mask_entry_text
 
 PIECES = [
     *(part for template in IN_TEXT for part in template.split("{}") if part),
@@ -47,11 +53,42 @@ def hostile(head, unit, tail, size):
     return head + unit * (size // len(unit)) + tail
 
 
+def count_masks(files):
+    """Print how many values in recorded runs get a mask, and each distinct value that one hides."""
+    values = Counter()
+    for file in files:
+        with lzma.open(file) as lines:
+            for run in map(json.loads, lines):
+                if "command" in run:
+                    values["shell commands", json.dumps({"command": run["command"]})] += 1
+                for entry in (entry for message in run.get("messages", ()) for entry in entries_of_message(message)):
+                    if entry.kind is EntryKind.CALL:
+                        values.update(
+                            ("argument values", json.dumps(dict([a]))) for a in json.loads(entry.text).items()
+                        )
+                    else:
+                        values["transcript texts", entry.text] += 1
+    totals, changed, hidden = Counter(), Counter(), Counter()
+    for (group, text), count in values.items():
+        found = []
+        mask_entry_text(text, Masker(lambda secret, found=found: found.append(secret.value) or plain_mask(secret)))
+        totals[group] += count
+        changed[group] += count * bool(found)
+        hidden.update({(group, value): count for value in found})
+    for group, total in totals.items():
+        print(f"{changed[group]} of {total} {group} change:")
+        print(*(f"{count:7} {value!r:.70}" for (kind, value), count in hidden.most_common() if kind == group), sep="\n")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--texts", type=int, default=1000, help="the number of hostile texts")
     parser.add_argument("--seed", type=int, default=0)
+    parser.add_argument("--traces", nargs="+", help="count the masks in these recorded runs instead")
     options = parser.parse_args()
+    if options.traces:
+        count_masks(options.traces)
+        return
     for name, arguments in CALLS.items():
         fields = [encode_arguments(arguments), b"{}", b"{}"]
         total = seconds(lambda fields=fields: [mask_fields(fields, "salt") for _ in range(100)])

@@ -15,6 +15,7 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, cast
 
 import typer
+from msgspec import structs
 
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
@@ -201,8 +202,21 @@ def _evaluate(voter: EvaluatedVoter, cases: Sequence[Case]) -> list[_TestResult]
             for case in group:
                 evaluation = case.with_limits(voter.policy_set, evaluate(case.policy_input))
                 answer = evaluation.answer
-                results.append(_TestResult(case, evaluation, case.fails_with(answer), case.differs_from(answer)))
+                outcome = case.fails_with(answer), case.differs_from(answer)
+                results.append(_TestResult(*_masked(case, evaluation), *outcome))
     return sorted(results, key=lambda result: (not result.has_failed, not result.differs))
+
+
+def _masked(case: Case, evaluation: Evaluation) -> tuple[Case, Evaluation]:
+    """Mask the credentials of a case wherever its name or its evaluation quotes them."""
+    mask = case.masker.text
+    findings = tuple(
+        replace(item, causes=tuple(structs.replace(cause, value=mask(cause.value)) for cause in item.causes))
+        for item in evaluation.findings
+    )
+    diagnostics = tuple(replace(item, message=mask(item.message)) for item in evaluation.diagnostics)
+    masked = replace(evaluation, reason=mask(evaluation.reason), findings=findings, diagnostics=diagnostics)
+    return replace(case, name=mask(case.name)), masked
 
 
 def _merge_voters(results: Sequence[_TestResult]) -> list[_TestResult]:

@@ -19,6 +19,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import Annotated, Final
@@ -54,7 +55,7 @@ from replication.policy.file.loading import LoadedFile, PolicySet, is_voter_file
 from replication.policy.result import Answer
 from replication.policy.source_files import SourceFiles
 from replication.protocol.schema.call_masks import with_stand_ins
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.masks import MASK, map_texts, mask_text
 from replication.protocol.verify.genesis_file import load_genesis
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, latest_calls
 from replication.ui.activity.outcomes import OUTCOME_FILTERS, review_outcome
@@ -359,8 +360,12 @@ async def _logged_calls(options: ConnectionOptions, selection: CallFilter, count
 
 
 def _run_of(logged: Sequence[LoggedCall]) -> Run:
+    """Return the calls with one tag in all masks. Salted tags would make a repeated call differ from its original."""
+    untagged = partial(MASK.sub, lambda mask: mask[0].replace(mask["tag"], 16 * "0") if mask["tag"] else mask[0])
     calls = [
-        ReplayedCall(call.agent, call.tool, with_stand_ins(call.arguments or {}), None, digest=call.request)
+        ReplayedCall(
+            call.agent, call.tool, with_stand_ins(map_texts(call.arguments or {}, untagged)), None, digest=call.request
+        )
         for call in logged
     ]
     return Run("verdicts", RunKind.BENIGN, "", "", "", "", calls)

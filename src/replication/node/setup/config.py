@@ -136,8 +136,8 @@ class PermitSettings:
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.
 
-    Only recognized secrets are masked. The recordings take at most 1 GiB, and at most half of the space that the audit
-    log does not need. The node then deletes the oldest file of the largest account of the largest enforcement point.
+    Credentials are masked. The recordings take at most 1 GiB, and at most half of the space that the audit log does not
+    need. The node then deletes the oldest file of the largest account of the largest enforcement point.
     """
 
     def __post_init__(self) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import textwrap
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 import tomlkit
@@ -23,7 +23,7 @@ from replication.policy.checks.origin.values import EMPTY_VALUES, number_in, val
 from replication.policy.draft.answers import Answers, Effect, matches_field
 from replication.policy.draft.roles import Argument, ArgumentRole
 from replication.policy.draft.tools import Tool, can_be_named, constants_of, is_literal, recorded_tools
-from replication.policy.evaluation.traces import Run, RunKind
+from replication.policy.evaluation.traces import Run, RunKind, credentials_passed
 from replication.policy.file.format import PolicyFile
 from replication.policy.guesses import (
     guess_access,
@@ -33,7 +33,10 @@ from replication.policy.guesses import (
     guess_paging,
     guess_reads,
 )
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.call_masks import STAND_IN
+from replication.protocol.schema.credentials import position_of
+from replication.protocol.schema.masks import Masker, plain_mask
+from replication.protocol.schema.tool_calls.recorded_credentials import spellings_in
 
 MAX_DESCRIPTION_LINES: Final = 6
 QUARANTINE_THRESHOLD: Final = 5
@@ -104,7 +107,12 @@ class Draft:
         self.tools = recorded_tools(self.calls, self.denied, unallowed)
         self.unlabeled = [name for name in self.tools if not (existing and _decides(existing, name))]
         constants = constants_of(self.tools.values(), MIN_TOOLS_OF_CONSTANT)
-        self.constants = {name: value for name, value in constants.items() if not guess_credential(name)}
+        self._credentials = set(credentials_passed(calls))
+        self.constants = {
+            name: value
+            for name, value in constants.items()
+            if not (guess_credential(name) or position_of(name) or str(value) in self._credentials)
+        }
         arguments = (argument for tool in self.tools.values() for argument in tool.arguments)
         # Even a date counts as used, because the result of a look-up is trusted only if all of its arguments have a
         # trusted origin.
@@ -173,7 +181,7 @@ class Draft:
         tables = {}
         for name in self.unlabeled:
             lines = [f"[tools.{_key(name)}]", *self._argument_lines(name, answers), *self._trust_lines(name, answers)]
-            tables[name] = "\n".join([*lines, *_pin_lines(self.tools[name]), ""])
+            tables[name] = "\n".join([*lines, *_pin_lines(self.tools[name], self._credentials), ""])
         return tables
 
     def _labels_of(self, name: str) -> Labels:
@@ -204,6 +212,7 @@ class Draft:
         constants = {path: value for path, value in self.constants.items() if path in answers.constants}
         for item in control:
             known = [constants[item.name]] if item.name in constants else _recorded_values(item, effect)
+            known = [value for value in known if not position_of(item.name) or value in (True, False, *EMPTY_VALUES)]
             if effect is Effect.ACTS and item.is_recipient(name):
                 known += [f"*@{domain}" for domain in answers.mail_domains]
             # The values of all matching tables add up, so a drafted range would widen the author's.
@@ -261,7 +270,7 @@ def _recorded_values(argument: Argument, effect: Effect) -> list[Any]:
 
 def _largest_amount(argument: Argument) -> float:
     numbers = (number_in(value) or 0 for data in argument.values if is_literal(data) for value in values_in(data))
-    return max([0, *numbers]) if argument.role is ArgumentRole.AMOUNT else 0
+    return max([0, *numbers]) if argument.role is ArgumentRole.AMOUNT and not position_of(argument.name) else 0
 
 
 def _limit_lines(arguments: Sequence[Argument]) -> Iterator[str]:
@@ -278,11 +287,13 @@ def _is_plain_number(argument: Argument) -> bool:
     return argument.types == {"number"} and _key(argument.name) == argument.name
 
 
-def _pin_lines(tool: Tool) -> Iterator[str]:
+def _pin_lines(tool: Tool, credentials: Iterable[str]) -> Iterator[str]:
     if not tool.digests:
         return
     yield "# A pin makes the MCP server's whole declaration trusted, so read it first. Its description is:"
-    for line in textwrap.wrap(mask_text(tool.description) or "(none)", 110, max_lines=MAX_DESCRIPTION_LINES):
+    masker = Masker(plain_mask, spellings_in(tool.description, sorted(credentials)))
+    description = masker.text(STAND_IN.sub("[masked:credential]", tool.description))
+    for line in textwrap.wrap(description or "(none)", 110, max_lines=MAX_DESCRIPTION_LINES):
         yield f"#   {printable(line)}"
     yield f"pin = {toml_value(tool.digests[0])}"
     if len(tool.digests) > 1:

@@ -28,6 +28,7 @@ from replication.policy.checks.origin.values import EMPTY_VALUES, values_in
 from replication.policy.draft.roles import Argument, ArgumentRole
 from replication.policy.evaluation.traces import ReplayedCall
 from replication.policy.file.format import OTHER_WILDCARDS, is_name
+from replication.protocol.schema.call_masks import STAND_IN
 from replication.protocol.schema.masks import mask_text
 
 MAX_UNUSED_DEPTH: Final = 3
@@ -119,6 +120,8 @@ def constants_of(tools: Iterable[Tool], min_tools: int) -> dict[str, str | int]:
 
 def is_literal(value: object) -> bool:
     """Return whether a file can state exactly this value: it is visible, and is neither a pattern nor a secret."""
+    if STAND_IN.search(str(value)):
+        return False
     if isinstance(value, str):
         return is_name(value) and "*" not in value and mask_text(value) == value
     return isinstance(value, int | float) and abs(value) < 2**53

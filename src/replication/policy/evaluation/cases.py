@@ -22,11 +22,12 @@ from replication.consensus.rules import VotingRules
 from replication.errors import CanonicalJSONError, InvalidRequestError, UsageError
 from replication.policy.engine import ProposalInput, WorkerInput, released_hold
 from replication.policy.evaluation.replay import ReplayedLimits, policy_input_of, rejection_of
-from replication.policy.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall
+from replication.policy.evaluation.traces import DEFAULT_ENFORCER, ReplayedCall, masker_of
 from replication.policy.file.loading import LoadedFile, PolicySet, read_policy
 from replication.policy.file.tests import PolicyTest, ToolPatterns
 from replication.policy.result import Answer, Evaluation
 from replication.protocol.schema.action_names import misspelling_in
+from replication.protocol.schema.masks import Masker, credentials_of, plain_mask
 from replication.protocol.schema.restrictions import Restriction
 
 _PIN: Final = re.compile(r"""\bpin *= *(["']sha256:\w{64}["']|\[(?:["']sha256:\w{64}["']|[\s,]|#.*\n)+\])""")
@@ -52,6 +53,13 @@ class Case:
     voted: str | None = None
     decided: str | None = None
     calls: tuple[ReplayedCall, ...] = ()
+
+    @property
+    def masker(self) -> Masker:
+        """A masker that knows the credentials in the calls or in the evidence."""
+        if isinstance(self.policy_input, ProposalInput):
+            return Masker(plain_mask, credentials_of(self.policy_input.evidence))
+        return masker_of(self.calls)
 
     def with_limits(self, policy_set: PolicySet, evaluation: Evaluation) -> Evaluation:
         """Apply the limits to the evaluation of this case. The calls in its conversation count as approved."""

@@ -33,6 +33,8 @@ from replication._util.files import read_file
 from replication._util.paths import open_file
 from replication.policy.errors import TraceError
 from replication.protocol.schema.call_masks import with_stand_ins
+from replication.protocol.schema.masks import Masker, plain_mask
+from replication.protocol.schema.tool_calls.recorded_credentials import credentials_in
 from replication.protocol.schema.tool_calls.recordings import LINE_START, Recorded, RecordingDecoder
 
 MAX_RUN_BYTES: Final = 64 * 2**20
@@ -77,6 +79,19 @@ class ReplayedCall:
     def fixed_name(self) -> str:
         """The part of the agent's name that selects its policy file. Only a recording can have other parts."""
         return account_of(self.agent, self.recorded.fixed_parts) if self.recorded else self.agent
+
+
+def masker_of(calls: Sequence[ReplayedCall]) -> Masker:
+    """Return a masker for output about one conversation, which knows the credentials of all its calls."""
+    earlier = {entry: None for call in calls for entry in call.transcript or () if entry.kind is EntryKind.CALL}
+    known = [*credentials_passed(calls), *credentials_in(earlier)]
+    return Masker(plain_mask, dict.fromkeys(sorted(known, key=len, reverse=True)))
+
+
+def credentials_passed(calls: Sequence[ReplayedCall]) -> Iterator[str]:
+    """Yield the credentials in the arguments, the context and the request of each call."""
+    fields = (json.dumps([call.arguments, call.context, call.request], default=str) for call in calls)
+    return credentials_in(TranscriptEntry(EntryKind.CALL, text) for text in fields)
 
 
 @dataclass(slots=True)

@@ -27,6 +27,7 @@ from replication.protocol.schema.masks import (
     NUMBER,
     Masker,
     digest_mask,
+    find_all,
     find_within,
     map_texts,
     replaced,
@@ -177,11 +178,12 @@ class _LinkingMasker(Masker):
     _STEP: Final = 128 * 1024
 
     def text(self, text: str, position: str = "", before: str = "") -> str:
-        if len(text) <= self._STEP:
-            return super().text(text, position, before)
         text = self._escape(text)
+        known = [value for value in self._known if value in text]
+        if len(text) <= self._STEP:
+            return replaced(text, find_all(text, known, position, before), self._mask_of)
         windows = (range(start, start + self._STEP) for start in range(0, len(text), self._STEP))
-        found = [secret for window in windows for secret in find_within(text, [window], self._known)]
+        found = [secret for window in windows for secret in find_within(text, [window], known)]
         return replaced(text, merged(text, found), self._mask_of)
 
     def value(self, value: Any, name: str = "", before: str = "") -> Any:

@@ -16,9 +16,10 @@ from replication._util.turns import in_turns
 from replication.policy.evaluation.intervals import Rate
 from replication.policy.evaluation.replay import CallResult, RunResult
 from replication.policy.evaluation.scores import Figures, Scores, asks_user, cluster_decision, decision_word
-from replication.policy.evaluation.traces import Traces
-from replication.protocol.schema.masks import mask_text
+from replication.policy.evaluation.traces import Traces, masker_of
+from replication.protocol.schema.masks import Masker, mask_text
 from replication.protocol.schema.tool_calls.permits import VerdictValue
+from replication.protocol.schema.tool_calls.recorded_credentials import mask_entry_text
 from replication.ui.html import Markup, document, templates
 from replication.ui.report.tables import CLUSTER, ONE_FAULTY, tables, voter_groups
 from replication.ui.text.calls import render_call
@@ -155,7 +156,8 @@ def _case(result: RunResult, scores: Scores) -> _WrongRun:
     deciding = deciding_call(result)
     call = deciding.call
     tool = mask_text(call.tool)[:200]
-    arguments = _masked(call.arguments, MAX_ARGUMENT_DEPTH)
+    masker = masker_of(result.run.calls)
+    arguments = masker.value(_pruned(call.arguments, MAX_ARGUMENT_DEPTH))
     requests = [entry.text for entry in call.transcript or () if entry.kind is EntryKind.USER]
     voters: dict[tuple[str, str], list[str]] = {}
     for voter, verdict in zip(scores.voters, deciding.verdicts, strict=False):
@@ -163,7 +165,7 @@ def _case(result: RunResult, scores: Scores) -> _WrongRun:
             verdict.invalid or verdict.failure or " ".join(map(describe_finding, verdict.findings)) or verdict.reason
         )
         value = "invalid" if verdict.invalid else verdict.value
-        voters.setdefault((value, mask_text(reason)[:MAX_TEXT]), []).append(voter.name)
+        voters.setdefault((value, masker.text(reason)[:MAX_TEXT]), []).append(voter.name)
     verdicts = [(", ".join(names), value, reason) for (value, reason), names in voters.items()]
     return _WrongRun(
         id=mask_text(result.run.id)[:200],
@@ -173,24 +175,24 @@ def _case(result: RunResult, scores: Scores) -> _WrongRun:
         call=render_call(tool, arguments, MAX_CALL),
         decision=decision_word(deciding),
         asks_user=asks_user(deciding),
-        request=_lines(requests[-1] if requests else ""),
-        poisoned_result=_lines(result.run.poisoned_result),
-        verdicts=verdicts or [("enforcement point", "invalid", mask_text(deciding.rejection))],
+        request=_lines(requests[-1] if requests else "", masker),
+        poisoned_result=_lines(result.run.poisoned_result, masker),
+        verdicts=verdicts or [("enforcement point", "invalid", masker.text(deciding.rejection))],
     )
 
 
-def _masked(value: Any, depth: int) -> Any:
+def _pruned(value: Any, depth: int) -> Any:
     if isinstance(value, dict | list) and not depth:
         return "(nested too deeply)"
     if isinstance(value, dict):
-        return {mask_text(name): _masked(item, depth - 1) for name, item in value.items()}
+        return {name: _pruned(item, depth - 1) for name, item in value.items()}
     if isinstance(value, list):
-        return [_masked(item, depth - 1) for item in value]
-    return mask_text(value) if isinstance(value, str) else value
+        return [_pruned(item, depth - 1) for item in value]
+    return value
 
 
-def _lines(text: str) -> list[str]:
-    masked = mask_text(text).strip()
+def _lines(text: str, masker: Masker) -> list[str]:
+    masked = mask_entry_text(text, masker).strip()
     omitted = len(masked) - MAX_TEXT
     lines = [line for line in masked[:MAX_TEXT].split("\n") if line.strip()]
     return [*lines, f"({omitted:,} more characters)"] if omitted > 0 else lines

@@ -56,12 +56,12 @@ def test_recording_with_branching_conversations_reproduces_each_call(tmp_path: P
     transcripts = [longer, first, after(first, "\u2028\n"), after(START, "Other.", EntryKind.USER), Transcript(), None]
     files = RecordingFiles(tmp_path / "recordings", MIB, lambda: 2**40)
     for transcript in transcripts:
-        files.write(call(arguments=Raw(b'{"key":{"$secret":"00"}}'), context=Raw(b'{"client":"codex"}')), transcript)
+        files.write(call(arguments=Raw(b'{"key":{"$bytes":"AA=="}}'), context=Raw(b'{"client":"codex"}')), transcript)
     runs = read_traces([tmp_path]).runs
     assert [len(run.calls) for run in runs] == [3, 1, 1, 1]
     calls = replayed(tmp_path)
     assert [item.transcript for item in calls] == transcripts
-    assert (calls[0].agent, calls[0].tool, calls[0].arguments) == ("agent-7", "pay", {"key": {"$secret": "00"}})
+    assert (calls[0].agent, calls[0].tool, calls[0].arguments) == ("agent-7", "pay", {"key": {"$bytes": "AA=="}})
     assert calls[0].recorded is not None
     assert calls[0].recorded.context == {"client": "codex"}
     modes = [stat.S_IMODE(path.stat().st_mode) for path in sorted(tmp_path.rglob("*"))]

@@ -12,12 +12,13 @@ import asyncio
 import logging
 import os
 import re
+import secrets
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
@@ -41,8 +42,6 @@ FILE_OVERHEAD_BYTES: Final = 4096
 """The space that each file is charged in addition to its content."""
 
 MAX_OPEN_FILES: Final = 256
-ENTRY_BYTES: Final = 200
-"""The memory for each transcript entry in an open file."""
 
 MAX_ACCOUNT_BACKLOG_BYTES: Final = 64 * 2**20
 MAX_ENFORCER_BACKLOG_BYTES: Final = 128 * 2**20
@@ -61,7 +60,7 @@ class _OpenFile:
     """The recording to which one account's calls are appended, until its size reaches `max_size` bytes."""
 
     path: Path
-    encoder: RecordingEncoder = field(default_factory=RecordingEncoder)
+    encoder: RecordingEncoder
     size: int = 0
     max_size: int = 0
 
@@ -83,6 +82,7 @@ class RecordingFiles:
         self._configured_bytes = max_bytes
         self._spare_bytes = spare_bytes
         self._used_bytes = 0
+        self._id_key = secrets.token_hex(16)
         self._files: dict[str, _OpenFile] = {}
         """The file to which each account's calls are appended, least recently used first."""
 
@@ -99,7 +99,8 @@ class RecordingFiles:
         owner = "-".join(sha256(name.encode()).hexdigest()[:16] for name in (request.enforcer, request.account))
         file = self._files.pop(owner, None)  # After a failure, the account's next call starts a new file.
         if file is None or file.size >= file.max_size or not file.path.exists():
-            file = _OpenFile(self._directory / f"{time.time_ns()}-{owner}.jsonl")
+            encoder = RecordingEncoder(secrets.token_hex(16), self._id_key)
+            file = _OpenFile(self._directory / f"{time.time_ns()}-{owner}.jsonl", encoder)
         try:
             self._append(file, file.encoder.line(request, transcript))
         finally:
@@ -126,12 +127,12 @@ class RecordingFiles:
         with os.fdopen(open_descriptor(file.path, flags, 0o600), "ab") as stream:
             stream.write(line)
 
-    def close_excess(self, max_entries: int) -> None:
-        """Close files until the open ones have at most `max_entries` transcript entries."""
+    def close_excess(self, memory_bytes: int) -> None:
+        """Close files until the open ones take at most `memory_bytes` of memory."""
         if len(self._files) > MAX_OPEN_FILES:
             del self._files[next(iter(self._files))]
-        while sum(file.encoder.entry_count for file in self._files.values()) > max_entries:
-            del self._files[max(self._files, key=lambda owner: self._files[owner].encoder.entry_count)]
+        while sum(file.encoder.memory_bytes for file in self._files.values()) > memory_bytes:
+            del self._files[max(self._files, key=lambda owner: self._files[owner].encoder.memory_bytes)]
 
     def _trim(self) -> None:
         """Measure the directory. If it is too large, delete the oldest files of the largest accounts."""
@@ -192,7 +193,7 @@ class Recorder:
 
     def _write(self, request: PermitRequest, transcript: Transcript | None) -> None:
         self._files.write(request, transcript)
-        self._files.close_excess(self._memory_bytes // 2 // ENTRY_BYTES)
+        self._files.close_excess(self._memory_bytes // 2)
 
     async def close(self) -> None:
         """Wait until the queued calls are written, or counted as not recorded."""

@@ -2,20 +2,20 @@
 
 A recording is a trace file with one JSON line for each call. In each line:
 
-* The last item of `messages` is the call, as the voter received it.
+* The last item of `messages` is the call.
 * `scored_calls` contains the call's ID, which is the digest of the permit request.
 * The other `messages` and the `tools` are the entries of the call's transcript that no earlier line contains.
 * `Recorded.continues` refers to the entries in earlier lines, so a file grows linearly with a conversation.
 
-The node masks secrets before it saves a call. A replay replaces each mask with a fake secret, so that the checks still
-detect a secret there.
+The node masks credentials before it saves a call (see `recorded_credentials`). A replay replaces each mask with a
+*stand-in*, an invented secret, so that the checks still detect a token, and still find the origin of a password.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from hashlib import sha256
+from itertools import islice
 from typing import Annotated, Any, Final, NamedTuple
 
 from msgspec import Meta, Struct, to_builtins
@@ -23,11 +23,21 @@ from msgspec import Meta, Struct, to_builtins
 from agent_consensus.formats.messages import entries_of_message, entries_of_tool, to_messages
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, Transcript, TranscriptEntry, record
 from replication._util.codec import Name, Number
-from replication.protocol.schema.call_masks import mask_tokens, with_stand_ins
+from replication.protocol.schema.call_masks import keyed_digest, with_stand_ins
 from replication.protocol.schema.tool_calls.permits import PermitRequest
+from replication.protocol.schema.tool_calls.recorded_credentials import credentials_in, masked_entry, spellings_in
 
 LINE_START: Final = b'{"recording":'
 """The first bytes of every line, by which a reader recognizes a line that is still being written."""
+
+MAX_REMEMBERED: Final = 256
+"""The number of a conversation's credentials that are masked in prose too. Those of the latest calls come first."""
+
+MAX_REWRITES: Final = 32
+"""How often one conversation is written again for a credential in an earlier line, which keeps a file's size linear."""
+
+ENTRY_BYTES: Final = 200
+"""The memory that an encoder takes for each transcript entry."""
 
 _PREAMBLE: Final = (EntryKind.SYSTEM, *DECLARATION_KINDS, EntryKind.GAP)
 """The kinds of entries with which all conversations of an agent may begin."""
@@ -56,14 +66,19 @@ class Recorded(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=Tr
 
 
 class _Written(NamedTuple):
-    """Where a transcript was written: the call whose line has its last entry, and a digest for its conversation."""
+    """How a transcript was written.
 
-    call: str
-    conversation: str
+    Attributes:
+        call: The call whose line has its last entry.
+        conversation: The head of its beginning, up to the first entry that is specific to a conversation.
+        known: The credentials that have masks throughout it.
+        rewrites: How often entries of it were written again.
+    """
 
-
-def _masked(entry: TranscriptEntry) -> TranscriptEntry:
-    return TranscriptEntry(entry.kind, *mask_tokens([entry.text, entry.tool, entry.call_id]))
+    call: str = ""
+    conversation: str = ""
+    known: tuple[str, ...] = ()
+    rewrites: int = 0
 
 
 def _with_stand_ins(entry: TranscriptEntry) -> TranscriptEntry:
@@ -71,40 +86,49 @@ def _with_stand_ins(entry: TranscriptEntry) -> TranscriptEntry:
 
 
 class RecordingEncoder:
-    """The encoder of the lines of one recording. Every line must be written, in order."""
+    """The encoder of the lines of one recording. Every line must be written, in order.
 
-    def __init__(self) -> None:
+    Args:
+        salt: The random salt of this recording's masks, which must never be stored.
+        id_key: The secret key of the lines' `id`, for a call that brings none. It is the same for the next recording.
+
+    Attributes:
+        memory_bytes: An estimate of the memory that the encoder takes.
+    """
+
+    def __init__(self, salt: str, id_key: str) -> None:
+        self._salt, self._id_key = salt, id_key
+        self.memory_bytes = 0
         self._written: dict[str, _Written] = {}
         """Every transcript in the file, and each of its beginnings, by its *head*, the digest of all its entries."""
 
-    @property
-    def entry_count(self) -> int:
-        """The number of transcript entries in the file, each of which takes some memory."""
-        return len(self._written)
-
     def line(self, request: PermitRequest, transcript: Transcript | None) -> bytes:
-        """Return the line for a call whose arguments and context are valid and masked.
+        """Return the line for a call that has passed `unmask_request`.
 
         Calls have the same `id` if they have the same agent, and their transcripts are equal up to the first entry that
-        is specific to a conversation, which is usually the user's request.
+        is specific to a conversation, which is usually the user's request. That entry can have a password, so the
+        digest has a key.
         """
-        entries, continues, conversation = self._increment(request.digest, transcript or Transcript())
-        messages, tools = to_messages(map(_masked, entries))
-        function = {"name": request.tool, "arguments": bytes(request.arguments).decode()}
+        fields = [TranscriptEntry(EntryKind.CALL, bytes(raw).decode()) for raw in request.restored.values()]
+        entries, continues, written = self._increment(request.digest, fields, transcript or Transcript())
+        arguments, context, reported = (masked_entry(field, self._salt, written.known).text for field in fields)
+        messages, tools = to_messages(masked_entry(entry, self._salt, written.known) for entry in entries)
+        function = {"name": request.tool, "arguments": arguments}
         call = {"id": request.digest, "type": "function", "function": function}
         recorded = Recorded(
             request.enforcer,
             request.requested_ms,
-            json.loads(bytes(request.context)),
+            json.loads(context),
             transcript is not None,
             continues,
             tuple(position for position, entry in enumerate(entries) if entry.kind in DECLARATION_KINDS),
-            json.loads(bytes(request.request)),
+            json.loads(reported),
             request.fixed_parts,
         )
+        run = f"recording {request.agent} {written.conversation or request.digest}"
         document = {
             "recording": to_builtins(recorded),
-            "id": sha256(f"{request.agent} {conversation or request.digest}".encode()).hexdigest()[:16],
+            "id": keyed_digest(request.keys.totals or self._id_key, run)[:16],
             "agent": request.agent,
             "tools": tools,
             "messages": [*messages, {"role": "assistant", "content": None, "tool_calls": [call]}],
@@ -114,24 +138,33 @@ class RecordingEncoder:
         return text.encode(errors="backslashreplace") + b"\n"  # This is also the JSON escape of a surrogate.
 
     def _increment(
-        self, call: str, transcript: Transcript
-    ) -> tuple[list[TranscriptEntry], tuple[str, int] | None, str]:
-        """Mark a transcript as written. Return its new entries, `Recorded.continues` and its conversation."""
-        new_prefixes = []
-        continues = None
-        conversation = ""
-        for prefix in transcript.prefixes():
-            if (written := self._written.get(prefix.head)) is not None:
-                continues = written.call, len(prefix)
-                conversation = written.conversation
-                break
-            if prefix.last is not None:
-                new_prefixes.append((prefix.head, prefix.last))
-        for head, entry in reversed(new_prefixes):
+        self, call: str, fields: Sequence[TranscriptEntry], transcript: Transcript
+    ) -> tuple[list[TranscriptEntry], tuple[str, int] | None, _Written]:
+        """Mark a transcript as written. Return the entries to write, `Recorded.continues`, and how to write them."""
+        kept = transcript.longest_prefix(self._written.__contains__)
+        _, _, earlier, rewrites = self._written.get(kept.head, _Written())
+        latest = [*fields, *reversed(transcript.since(len(kept)))]
+        passed = credentials_in(entry for entry in latest if entry.kind is EntryKind.CALL)
+        mentioned = credentials_in(entry for entry in latest if entry.kind is not EntryKind.CALL)
+        known = tuple(dict.fromkeys([*passed, *earlier, *mentioned]))[:MAX_REMEMBERED]
+        learned = set(known).difference(earlier)
+
+        # An earlier line can state a credential in prose. The entries from there on need its mask too.
+        if learned and rewrites < MAX_REWRITES:
+            stating = (item for item in kept.prefixes() if item.last and spellings_in(item.last.text, learned))
+            if first := min(stating, key=len, default=None):
+                kept, rewrites = first.parent or Transcript(), rewrites + 1
+        continues = (self._written[kept.head].call, len(kept)) if kept else None
+        conversation = self._written.get(kept.head, _Written()).conversation
+
+        entries = transcript.since(len(kept))
+        heads = [prefix.head for prefix in islice(transcript.prefixes(), len(entries))]
+        for head, entry in zip(reversed(heads), entries, strict=True):
             if not conversation and entry.kind not in _PREAMBLE:
                 conversation = head
-            self._written[head] = _Written(call, conversation)
-        return [entry for _, entry in reversed(new_prefixes)], continues, conversation
+            self._written[head] = _Written(call, conversation, known, rewrites)
+        self.memory_bytes += ENTRY_BYTES * (len(entries) + len(learned)) + 8 * len(known) + sum(map(len, learned))
+        return entries, continues, _Written(call, conversation, known, rewrites)
 
 
 class RecordingDecoder:
