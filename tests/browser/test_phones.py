@@ -200,14 +200,14 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
     expect(anna.get_by_role("button", name="Approve", exact=True)).to_be_in_viewport()
     expect(anna.get_by_role("link", name="quarantine agent-8")).to_be_visible()
     reason = 'Ich sah\'s: "größer" \\ \N{FIRE}\n\u2028\x7f</script>'  # The browser's JSON must also be canonical.
-    anna.get_by_label("Reason").fill(reason)
+    anna.get_by_label("Reason").fill(f"{reason} pwd=hunter2")
     press(anna, "Approve")
     print(f"notification to committed vote: {time.monotonic() - began:.1f} s, three taps")
     with anna.expect_download() as download:
         anna.get_by_role("link", name="Download the decision certificate").click()
     team.settle()
     assert {approval.approver: approval.reason for approval in team.get_proposal(proposal.id).approvals} == {
-        "anna": reason,
+        "anna": f"{reason} pwd=[masked:password]",
         "bob": "",
     }
     offline = team.browser.new_context(offline=True).new_page()

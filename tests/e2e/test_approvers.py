@@ -55,7 +55,7 @@ def test_approvers_decide_proposal_with_device_keys(make_cluster: MakeCluster, t
         assert "an approver's vote is final" in acp("vote 3 approve --device ~/anna-laptop.key", 4)
         acp("admin approvers remove-device spare --device ~/anna-laptop.key")
         assert "spare" not in acp("admin approvers list")
-        acp("vote 3 approve --device ~/anna-laptop.key")
+        assert "pwd=[masked:password]" in acp("vote 3 approve --device ~/anna-laptop.key --reason pwd=hunter2 --json")
         assert client.get_proposal(proposal.id).votes == ()
 
         unenrolled = Phone(bob.cluster, "bob", label="stranger").approval(proposal.digest)

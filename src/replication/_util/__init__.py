@@ -7,7 +7,7 @@
 * `ratelimit`, `turns`: a rate limiter, a fair queue and round-robin ordering.
 * `bounded`, `lazy`: dictionaries that keep only their newest items, and imports on first use.
 * `tasks`: the starting and canceling of background tasks.
-* `logs`, `metrics`: log formatting, and the declaration of metrics.
+* `logs`, `metrics`: helpers for logging, and the declaration of metrics.
 * `addresses`, `names`, `times`: the syntax of addresses, identifiers and times.
 * `host`: features of the operating system.
 """

@@ -12,10 +12,12 @@ from collections.abc import Mapping
 from math import isfinite
 from typing import Any, Final
 
-from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json, is_text
+from agent_consensus.formats.canonical import MAX_INTEGER, canonical_json, is_text, parse_canonical
 from replication._util.codec import unique_keys
 from replication._util.limits import MAX_EVIDENCE_BYTES, MAX_EVIDENCE_DEPTH
+from replication.consensus.approval import GOVERNANCE
 from replication.errors import UsageError
+from replication.protocol.schema.masks import mask_document, mask_text
 
 _MAX_DIGITS: Final = 4300
 """The length of the longest integer that Python converts to or from text, which takes quadratic time."""
@@ -45,6 +47,25 @@ def to_evidence(value: object) -> dict[str, Any]:
     evidence: dict[str, Any] = _EvidenceCopier().copy(value, ())
     _require_room(MAX_EVIDENCE_BYTES - len(canonical_json(evidence)))
     return evidence
+
+
+def mask_evidence(action: str, evidence: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Return a result of `to_evidence` with masks in place of its credentials, or the same object if it has none.
+
+    A governance change stays as it is, because the ledger applies it.
+
+    Raises:
+        UsageError: The masks make the evidence too large.
+    """
+    if not evidence or action == GOVERNANCE:
+        return evidence
+    # A client and a node must mask alike, so both start with the stored order of keys and form of numbers.
+    stored = parse_canonical(canonical_json(evidence))
+    masked: dict[str, Any] = mask_document(stored)
+    if masked == stored:
+        return evidence
+    _require_room(MAX_EVIDENCE_BYTES - len(canonical_json(masked)), ", once masks replace its credentials")
+    return masked
 
 
 def read_evidence(raw: bytes | str) -> dict[str, Any]:
@@ -84,7 +105,7 @@ def parse_json(raw: bytes | str, subject: str = "The text") -> Any:
     except RecursionError:
         raise UsageError(f"{subject} is nested too deeply. Use at most {MAX_EVIDENCE_DEPTH} levels.") from None
     except ValueError as error:
-        raise UsageError(f"{subject} cannot be used, because {error}. Correct or remove it.") from error
+        raise UsageError(mask_text(f"{subject} cannot be used, because {error}. Correct or remove it.")) from None
 
 
 class _EvidenceCopier:
@@ -139,11 +160,11 @@ class _EvidenceCopier:
         _require_room(self._room)
 
 
-def _require_room(room: int) -> None:
+def _require_room(room: int, condition: str = "") -> None:
     if room < 0:
         raise UsageError(
-            f"The evidence is larger than {MAX_EVIDENCE_BYTES} bytes as compact JSON. Include only the data that the "
-            "voters need."
+            f"The evidence is larger than {MAX_EVIDENCE_BYTES} bytes as compact JSON{condition}. Include only the "
+            "data that the voters need."
         )
 
 
@@ -151,6 +172,6 @@ def _unusable(path: _KeyPath, problem: str) -> UsageError:
     """Return the error for a value. Its path is written as in a rule, such as `evidence.fields["evt.time"]`."""
     steps = (
         f".{step}" if isinstance(step, str) and step.isascii() and step.isidentifier() else f"[{json.dumps(step)}]"
-        for step in path
+        for step in (mask_text(key) if isinstance(key, str) else key for key in path)
     )
     return UsageError(f"The value of evidence{''.join(steps):.200} {problem}.")

@@ -48,6 +48,7 @@ from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.ledger.state import OpenProposal, State
 from replication.protocol.ledger.tool_calls.pending import find_call
 from replication.protocol.schema.approvers import Approval, DeviceSigned
+from replication.protocol.schema.free_text import mask_reason
 from replication.protocol.schema.tool_calls.call_details import CallDetails
 from replication.protocol.schema.tool_calls.explanations import Excerpt
 from replication.protocol.schema.tool_calls.grants import Grant, value_text
@@ -154,7 +155,7 @@ class InProcessNode:
     async def _decide(self, digest: str, value: Literal["approve", "reject"], reason: str) -> None:
         """Cast the approvers' votes on an open proposal, and wait for the decision."""
         for name, key in self._devices.items():
-            approval = Approval(self.genesis.cluster, name, digest, value, reason, host_time_ms())
+            approval = Approval(self.genesis.cluster, name, digest, value, mask_reason(reason), host_time_ms())
             await self.call(SubmitStatementRequest(encode(DeviceSigned.by(key, approval))))
             if not self._needs_approvers(digest):
                 break

@@ -11,6 +11,7 @@ except for governance changes, which the audit log stores permanently.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from enum import IntEnum
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
@@ -24,6 +25,7 @@ from replication.enforcer.permits.objections import OBJECTIONS
 from replication.history.decisions import VerifiedDecision
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.kinds import ProposalKind
+from replication.protocol.schema.masks import mask_text
 from replication.ui.activity.calls import CallOutcome, LoggedCall, VoterVerdict
 from replication.ui.activity.stream import Gap, Record
 from replication.ui.text.calls import render_agent, render_call, render_caller
@@ -167,16 +169,17 @@ def _call_event(call: LoggedCall, genesis: Genesis) -> Event:
     identity = call.subject, call.agent, call.is_confirmed, outcome.value
     checks = {finding["check"] for verdict in call.verdicts for finding in _findings(verdict)}
     confidence = _Confidence.HIGH if call.is_confirmed else _Confidence.LOW
-    claim = {"claimed_agent": decode_name(call.claimed_agent)} if call.claimed_agent else {}
+    claim = {"claimed_agent": decode_name(mask_text(call.claimed_agent))} if call.claimed_agent else {}
+    agent = mask_text(call.agent)
     mode = " in shadow mode" if call.is_shadow else ""
     return {
         **_classification(_API_ACTIVITY, _OTHER, "Tool Call"),
         "time": call.time_ms,
-        "message": f"{render_caller(call.agent, call.enforcer)} called {render_call(call.tool, None)}: {outcome}{mode}",
+        "message": f"{render_caller(agent, call.enforcer)} called {render_call(call.tool, None)}: {outcome}{mode}",
         **_call_result(call, outcome).attributes(),
         **confidence.attributes("confidence"),
         "status_code": outcome.value,
-        **_call_attributes(call.agent, call.tool, call.enforcer, call.request),
+        **_call_attributes(agent, call.tool, call.enforcer, call.request),
         "authorizations": [_verdict_authorization(verdict) for verdict in call.verdicts],
         "unmapped": {"checks": sorted(checks), "outvoted": list(call.outvoted), "is_shadow": call.is_shadow, **claim},
         "metadata": _metadata(genesis, "call", identity) | {"correlation_uid": call.request},
@@ -201,15 +204,13 @@ def _call_attributes(agent: str, tool: str, enforcer: str, request: str) -> Even
 def _findings(verdict: VoterVerdict) -> list[Event]:
     """Return a verdict's findings without their values, which the cluster could not erase from another system."""
     findings = verdict.explanation.findings if verdict.explanation and verdict.value in OBJECTIONS else ()
-    return [
-        {"check": finding.check, "reason": finding.reason, "argument": finding.argument, "source": finding.source}
-        for finding in findings
-    ]
+    fields = "check", "reason", "argument", "source"
+    return [{name: mask_text(getattr(finding, name)) for name in fields} for finding in findings]
 
 
 def _verdict_authorization(verdict: VoterVerdict) -> Event:
     data = {"findings": _findings(verdict), "omitted": verdict.explanation.omitted if verdict.explanation else 0}
-    policy = {"type": "voter", "name": verdict.voter, "desc": verdict.reason, "data": data}
+    policy = {"type": "voter", "name": verdict.voter, "desc": mask_text(verdict.reason), "data": data}
     return {"decision": verdict.value.value, "policy": policy}
 
 
@@ -244,7 +245,7 @@ def _decision_event(decision: VerifiedDecision, genesis: Genesis) -> Event:
 
 def _decision_subject(decision: VerifiedDecision, genesis: Genesis) -> Event:
     """Return the class, the message and the attributes that name what a decision is about."""
-    report = decision.report
+    report = replace(decision.report, target=mask_text(decision.report.target))
     call = decision.proposal.call
     if call is not None:
         title = f"allow {render_call(call.tool, None)} once for {render_agent(report.target)}"

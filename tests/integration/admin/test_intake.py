@@ -158,6 +158,11 @@ def test_webhook_slow_bodies_use_only_their_sources_room_until_they_time_out(int
     assert status_of(begin(intake, 100)) == 408
 
 
+def test_webhook_error_quotes_no_credential(intake: Any) -> None:
+    answer = post(intake.port, "scanner", b'{"pwd=hunter2": 1, "pwd=hunter2": 2}')
+    assert "pwd=[masked:password]" in answer["errors"][0]
+
+
 def test_webhook_bad_or_cut_alerts_give_422_unless_a_retry_could_save_others(intake: Any) -> None:
     answer = post(intake.port, "alertmanager", group(firing("a"), firing("*"), firing("c"), truncated=5))
     assert (answer["status"], len(answer["proposals"])) == (422, 2)

@@ -19,13 +19,14 @@ from tests.support.node.auth_server import AuthServer
 from tests.support.waiting import eventually
 
 from acp_harness.faults.testbed.proxy import Impairment, LinkProxy
-from replication._util.logs import CALL_ID, LineFormatter
+from replication._util.logs import CALL_ID
 from replication._util.names import is_id
 from replication.api.channels import CALL_ID_KEY
 from replication.node.errors import RequestRejectedError
 from replication.node.runtime import counters
 from replication.node.runtime.counters import RpcMetrics, grpc_status_name
 from replication.node.runtime.quotas import LOG_LINE_BURST
+from replication.node.setup.log_lines import LineFormatter
 from replication.protocol.crypto.roles import Role
 
 pytestmark = pytest.mark.slow

@@ -160,3 +160,14 @@ def test_cursor_with_any_damaged_character_is_rejected() -> None:
 def test_cursor_of_another_cluster_is_rejected() -> None:
     with pytest.raises(UsageError):
         StreamCursor.parse(StreamCursor(REQUEST).text, GENESIS.cluster, "a file")
+
+
+def test_event_masks_stored_credentials_but_not_the_name_of_a_tool() -> None:
+    text = "pwd=hunter2"
+    explanation = Explanation((FindingRecord("origin", text, text, "", text),), "", 0)
+    verdicts = (VoterVerdict("node-1", VerdictValue.DENY, text, explanation),)
+    call = event_of(replace(CALL, agent=text, claimed_agent=text, tool="secrets:list", verdicts=verdicts))
+    stop = decision("quarantine")
+    held = event_of(VerifiedDecision(stop.proposal, replace(stop.report, target=text)))
+    assert "hunter2" not in json.dumps([call, held])
+    assert (call["api"]["operation"], held["entity"]["name"]) == ("secrets:list", "pwd=[masked:password]")

@@ -13,7 +13,7 @@ import pytest
 
 from replication._util.errors import ListenError
 from replication._util.listener import listen_at
-from replication._util.logs import LineFormatter, configure_logging
+from replication.node.setup.log_lines import LineFormatter, configure_logging
 
 
 @pytest.fixture

@@ -17,12 +17,11 @@ from tests.support.protocol.checkpoints import prepare
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from acp_harness.simulation.signatures import FastKey
-from replication._util.logs import LineFormatter
 from replication.node.runtime import event_log
 from replication.node.runtime.event_log import MAX_LAG_MS, SUMMARY_MS, EventLog
+from replication.node.setup.log_lines import LineFormatter
 from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import Add, AddExecutor, Remove, RepairClock, Replace, UpdateRules
-from replication.protocol.schema.masks import mask_text
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
 
@@ -162,7 +161,7 @@ def test_event_log_recent_event_gets_one_line(node: Node, name: str, *, was_fetc
 def test_event_log_hostile_name_stays_one_word(node: Node, name: str, log_format: str) -> None:
     node.ledger.decide("quarantine", name)
     node.follow()
-    line = LineFormatter("m1", log_format, mask_text).format(node.caplog.records[0])
+    line = LineFormatter("m1", log_format).format(node.caplog.records[0])
     message = json.loads(line)["msg"] if log_format == "json" else json.loads(line.partition(" msg=")[2])
     shown = message.removeprefix(f"prop-0001 approved {UNANIMOUS}: quarantine ")
     assert unquote(shown) == name

@@ -13,10 +13,11 @@ from tests.support.policy.findings import FINDING
 
 from replication.api.messages.cluster import Membership, VoterInfo
 from replication.api.messages.tool_calls.reviews import VerdictInfo
-from replication.api.messages.voting import ProposalInfo, UnmetCondition, VoteInfo
+from replication.api.messages.voting import ExecutionOutcome, ProposalInfo, ReceiptInfo, UnmetCondition, VoteInfo
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
+from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.notify.messages import (
     MAX_NOTIFICATIONS_PER_MESSAGE,
     Notification,
@@ -232,3 +233,16 @@ def test_message_with_hostile_text_in_every_field_keeps_it_in_quotes(prefix: str
         assert not re.search(r'FORGED|"', re.sub(r'"(?:[^"\\]|\\.)*"', "", line)), line
         # A text that is cut right after the dot contains no domain.
         assert not re.search(r'@here|<!|://|evil\.(?!"…)|[*`]', line), line
+
+
+def test_message_about_a_proposal_that_was_stored_with_credentials_has_none() -> None:
+    receipt = ReceiptInfo("x1", ExecutionOutcome.FAILED, "x" * 580 + " ghp_" + "hunter2".ljust(36, "0"), 0, 1)
+    finding = FindingRecord("custom", 'saw {"password": "hunter2"}', "password", "hunter2", "")
+    call = {"tool": "login", "arguments": {"password": "hunter2"}}
+    grant = Grant("a", "login", "password", '"hunter2"', 1)
+    texts = [
+        message_text(WITH_EVIDENCE, target="a/pwd=hunter2", evidence={"password": "hunter2"}, receipts=(receipt,)),
+        call_text(finding, settings=WITH_EVIDENCE, evidence=call),
+        message_text(WITH_EVIDENCE, action="grant", grant=grant, evidence={"value": "hunter2"}),
+    ]
+    assert [text for text in texts if "hunter2" in text or "password=" not in text] == []

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from replication._util.logs import configure_logging, set_log_level
+from replication._util.logs import set_log_level
+from replication.node.setup.log_lines import configure_logging
 
 
 @pytest.fixture
@@ -52,3 +53,9 @@ def test_set_log_level_takes_effect_at_runtime(stream: io.StringIO) -> None:
     set_log_level("error")
     log.warning("quiet")
     assert "quiet" not in stream.getvalue()
+
+
+def test_log_masks_credentials_without_being_asked(stream: io.StringIO) -> None:
+    configure_logging("info", "executor", stream)
+    logging.getLogger("replication.x").warning("cannot reach %s", "postgres://app:hunter2@db")
+    assert "postgres://app:[masked:password]@db" in stream.getvalue()

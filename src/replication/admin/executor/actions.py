@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from replication._util.limits import MAX_TEXT
 from replication.api.messages.voting import ExecutionOutcome
+from replication.protocol.schema.free_text import mask_reason
 
 HEAD_CHARACTERS: Final = 200
 """The part of a shortened detail that comes from its start. The rest comes from its end, where errors usually are."""
@@ -25,7 +26,7 @@ class ActionRequest(Struct, frozen=True):
         proposal_id: The ID of the approved proposal.
         action: The approved action.
         target: The target of the action.
-        evidence: The evidence attached to the proposal.
+        evidence: The evidence attached to the proposal, with its credentials masked.
         height: The height of the block that contains the decision.
         decided_ms: The time of the decision, in milliseconds since the Unix epoch.
         certificate: The decision certificate as JSON text.
@@ -56,7 +57,11 @@ ActionHandler = Callable[[ActionRequest, float], Awaitable[ActionResult]]
 
 
 def shorten(detail: str) -> str:
-    """Fit a text into a receipt by cutting its middle, because output usually ends with its error."""
+    """Mask a text, and fit it into a receipt by cutting its middle, because output usually ends with its error."""
+    return mask_reason(detail, _cut_middle)
+
+
+def _cut_middle(detail: str) -> str:
     return (
         f"{detail[:HEAD_CHARACTERS]}…{detail[HEAD_CHARACTERS + 1 - MAX_TEXT :]}" if len(detail) > MAX_TEXT else detail
     )

@@ -10,6 +10,8 @@ from functools import partial
 from random import SystemRandom
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from replication._util.codec import encode
 from replication._util.limits import TURNS_VERSION, parse_proposal_id
 from replication._util.logs import LimitedLog
@@ -27,10 +29,13 @@ from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.results import Reason
 from replication.protocol.schema.blocks import Commit, Header
 from replication.protocol.schema.commands import Receipt
+from replication.protocol.schema.free_text import mask_reason
 from replication.protocol.schema.kinds import ProposalKind
+from replication.protocol.schema.masks import mask_document
 from replication.protocol.schema.signatures import QuorumCertificate, Signed
 from replication.protocol.schema.status_list import Duty, PendingAction
 from replication.protocol.schema.turns import Turns, TurnStep
+from replication.protocol.verify.certificate import DecisionCertificate
 from replication.protocol.verify.errors import read, require
 from replication.protocol.verify.status_list import file_name
 
@@ -116,8 +121,11 @@ class ExecutorLink:
                 raise ResponseError(f"the decision certificate from {voter} does not authorize the pending action")
             if report.evidence is None:  # Correct voters keep the evidence while the action is pending.
                 raise ResponseError(f"the decision certificate from {voter} does not include the evidence")
-            fields = report.action, report.target, report.evidence, report.height, action.time_ms
-            return ActionRequest(action.proposal, action.proposal_id, *fields, certificate.text, action.sequence)
+            evidence, text = mask_document(report.evidence), certificate.text
+            if evidence != report.evidence:  # The certificate is valid without the unmasked evidence.
+                text = encode(replace(read(text.encode(), DecisionCertificate), disclosure=None)).decode()
+            fields = report.action, report.target, evidence, report.height, action.time_ms
+            return ActionRequest(action.proposal, action.proposal_id, *fields, text, action.sequence)
 
         async with self._fetches:
             return await self._first_result(fetch)
@@ -162,7 +170,7 @@ class ExecutorLink:
         def receipt(attempt: Attempt, cluster: str, epoch: int) -> Receipt:
             is_substitute = attempt.outcome is ExecutionOutcome.SUPERSEDED and not self.has_turns
             outcome = ExecutionOutcome.FAILED if is_substitute else attempt.outcome
-            return Receipt(cluster, epoch, attempt.digest, outcome.value, attempt.detail, attempt.ended_ms)
+            return Receipt(cluster, epoch, attempt.digest, outcome.value, mask_reason(attempt.detail), attempt.ended_ms)
 
         # An unknown proposal means that the voter is behind, or that a restore has lost the decision.
         final = [_FINAL if each.digest in pending else {*_FINAL, Reason.UNKNOWN_PROPOSAL} for each in attempts]

@@ -33,6 +33,7 @@ from replication.admin.executor.header_file import read_headers
 from replication.admin.executor.masking import mask_secrets
 from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import UsageError
+from replication.protocol.schema.masks import mask_text
 
 if TYPE_CHECKING:
     import httpx2  # The functions import it when needed, because an executor with a command does not use it.
@@ -179,7 +180,7 @@ def _secrets_in_headers(headers: dict[str, str]) -> Iterator[str]:
 
 def _excerpt(text: str, secrets: list[str]) -> str:
     """Return the masked start of a text, with enough to spare that the cut falls outside a receipt."""
-    return mask_secrets(text.strip()[: 4 * MAX_TEXT], secrets)
+    return mask_text(mask_secrets(text.strip()[: 4 * MAX_TEXT], secrets))
 
 
 def _result(response: httpx2.Response, text: str, body_problem: str) -> ActionResult:

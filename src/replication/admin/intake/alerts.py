@@ -65,7 +65,8 @@ def split_alerts(body: bytes, alert_format: AlertFormat) -> AlertGroup:
     elif not isinstance(document, dict) or not isinstance(document.get("alerts"), list):
         raise UsageError('The body lacks the list "alerts" of Alertmanager. For another sender, set format = "json".')
     elif cut := document.get("truncatedAlerts"):
-        group = AlertGroup(document["alerts"], f"Alertmanager left out {cut!r:.20} alerts. Set its max_alerts to 0.")
+        count = f"{cut!r:.20}" if isinstance(cut, int) else "some"
+        group = AlertGroup(document["alerts"], f"Alertmanager left out {count} alerts. Set its max_alerts to 0.")
     else:
         group = AlertGroup(document["alerts"])
     require_small(len(group.alerts), MAX_ALERTS, "alerts")

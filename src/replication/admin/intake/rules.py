@@ -19,13 +19,13 @@ from replication._util.names import is_id
 from replication._util.times import parse_duration_ms
 from replication._util.toml import reject_setting
 from replication.admin.intake.alerts import AlertFormat, read_alert, with_finite_numbers
-from replication.api.evidence import to_evidence
+from replication.api.evidence import mask_evidence, to_evidence
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import ACTION_FORM, is_action
 from replication.errors import UsageError
 from replication.policy.cel import Expression, ExpressionError, Variable, bind, short_text
 from replication.protocol.schema.kinds import ProposalKind, kind_of
-from replication.protocol.schema.masks import mask_document
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.restrictions import Restriction, new_restriction_error
 
 if TYPE_CHECKING:
@@ -140,11 +140,10 @@ class AlertRule:
                 return f"the alert has no {_missing(error)}"
         settings = self.settings
         target = "" if settings.target is None else _agent(self._text("target", context))
-        incident = settings.name if settings.incident is None else self._text("incident", context)
+        incident = settings.name if settings.incident is None else _incident_key(self._text("incident", context))
         with _evaluating("evidence"):
             evidence = to_evidence(with_finite_numbers(self._expressions["evidence"].value(context)))
-        # A detector quotes command lines, with their keys. A mask can be longer, so the size is checked again.
-        text = msgspec.Raw(canonical_json(mask_document(to_evidence(evidence))))
+        text = msgspec.Raw(canonical_json(mask_evidence(settings.action, evidence)))
         return AlertReport(
             settings.source,
             settings.name,
@@ -247,6 +246,12 @@ def _agent(text: str) -> str:
     if not is_agent(name := encode_name(text)):
         raise UsageError(f"The target {short_text(text)} is not an agent's name, which has {AGENT_FORM}.")
     return name
+
+
+def _incident_key(text: str) -> str:
+    """Mask the key of an incident. If the masks make it too long, its hash keeps it apart from other keys."""
+    masked = mask_text(text)
+    return masked if len(masked) <= MAX_INCIDENT_LENGTH else sha256(masked.encode(errors="replace")).hexdigest()
 
 
 def _missing(error: LookupError) -> str:

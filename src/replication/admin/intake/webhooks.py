@@ -24,6 +24,7 @@ from replication.admin.intake.metrics import IntakeMetrics
 from replication.admin.intake.rules import apply_rules, place_of
 from replication.admin.intake.settings import AlertSource, SenderTokens
 from replication.errors import UsageError
+from replication.protocol.schema.masks import mask_text
 
 BODY_SECONDS: Final = 10.0
 
@@ -108,7 +109,7 @@ class WebhookApplication:
             headers["Connection"] = "close"
         if status is HTTPStatus.TOO_MANY_REQUESTS and source and source.format == "alertmanager":
             status = HTTPStatus.SERVICE_UNAVAILABLE  # Alertmanager retries only after a 5xx status.
-        del outcome.errors[MAX_LISTED_ERRORS:]
+        outcome.errors = [mask_text(error) for error in outcome.errors[:MAX_LISTED_ERRORS]]
         for error in outcome.errors:  # Falco ignores the response, so only the log can tell its operator.
             self._warnings.warning("answered %s with %d: %s", name or "an unknown sender", status, error, topic=name)
         self._metrics.requests[name, str(status.value)] += 1

@@ -7,6 +7,7 @@
 * `epochs`: the verified voters, which a client follows and stores.
 * `reads`, `comparison`, `read_rules`, `witnesses`: what f + 1 current voters agree on.
 * `proposals`, `proofs`, `failover`: the checks of a write's result, and the move to another node.
+* `salts`: the request ID and the salt of a proposal.
 * `watching`, `exports`, `listings`: streams and lists.
 * `transport`, `replies`: gRPC channels and the calls on them.
 * `errors`: the mapping from gRPC errors to the exceptions in `replication.errors`.

@@ -7,7 +7,6 @@ and to `proposals` to check the result of a write.
 from __future__ import annotations
 
 import asyncio
-import hmac
 import secrets
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -32,10 +31,11 @@ from replication.api.client.listings import AsyncListing, Items
 from replication.api.client.proposals import RETRY_SECONDS, Check, Proposals
 from replication.api.client.reads import Reader, marked, time_left
 from replication.api.client.replies import CallTurn, NodeReply
+from replication.api.client.salts import choose_id_and_salt
 from replication.api.client.transport import Transport, require_timeout
 from replication.api.client.watching import LogWatch
 from replication.api.client.witnesses import confirmed
-from replication.api.evidence import to_evidence
+from replication.api.evidence import mask_evidence, to_evidence
 from replication.api.incidents import NOT_ACTIVE, SHARED_RELEASE, as_report
 from replication.api.messages.agents import HoldInfo, ListHoldsRequest
 from replication.api.messages.audit import (
@@ -102,6 +102,8 @@ from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.blocks import Header
 from replication.protocol.schema.commands import Receipt
 from replication.protocol.schema.epochs import Epoch
+from replication.protocol.schema.free_text import mask_reason
+from replication.protocol.schema.masks import mask_text
 from replication.protocol.schema.restrictions import Restriction, restriction_error
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.tool_calls.grants import Grant
@@ -350,25 +352,28 @@ class AsyncClient:
             target: The agent that the action applies to, or `*` for every agent. A quarantine, terminate or restrict
                 also reaches the names that differ only in letter case or Unicode form. A release does not.
             evidence: A JSON object for the voters to evaluate, of at most 64 KiB as compact JSON. Integers beyond
-                ±(2^53 - 1), such as times in nanoseconds, are stored as decimal strings.
+                ±(2^53 - 1), such as times in nanoseconds, are stored as decimal strings. Recognized credentials are
+                masked before anything is sent, except in a governance change.
             deny: For a restrict, the patterns of the tools that the agent may not call, such as `["send_*"]`. A pattern
                 matches a tool's name with or without its qualifiers, ignoring case. `*` matches any text.
             review: For a restrict, the patterns of the tools that the agent may call only with human approval. A
                 restrict needs at least one pattern in `deny` or `review`.
             literal: Whether `target` is one agent's name as it stands. Otherwise a quarantine, terminate or restrict is
                 refused if its target looks like a pattern or a list, such as `agent-*`, `a,b` or `a b`. Set it for a
-                name that an agent has chosen, so that the agent cannot block its stop with such a name.
+                name that an agent has chosen, so that the agent cannot block its stop with such a name. Without it, a
+                target that contains a credential is refused too.
             window_ms: The length of the voting window, measured from the proposal's block time. The default comes from
                 the voting rules, and 0 means no window. If you shorten the default window, the proposal expires unless
                 its outcome is certain by the end of the window.
             expiry_ms: The lifetime of the proposal, measured from its block time. Defaults to the voting rules, and 0
                 means the maximum of one week.
-            request_id: The idempotency key. Defaults to a random ID.
+            request_id: The idempotency key. Defaults to a random ID. To retry a call that failed without a response,
+                pass the `request_id` from the error's `metadata`.
             salt: 32 hexadecimal digits. The audit log stores a digest of the salt and the evidence, so a retry needs
-                the same salt. By default, the salt is derived from the request ID and the client's private key, so a
-                retry needs only the request ID. However, anyone with that key can then check guesses about erased
-                evidence against the digest. Pass a random salt to prevent such guessing. With `incident`, it is the
-                sender's secret, and is never sent. Senders that share it recognize each other's identical reports.
+                the same salt. The default is random, and the `request_id` in an error carries it. With your own
+                `request_id`, the default is derived from that ID and the client's private key, whose holder can then
+                check guesses about erased evidence. With `incident`, it is the sender's secret, and is never sent.
+                Senders that share it recognize each other's identical reports.
             seen: For a release, the proposal number of the newest hold to end (7 for `prop-0007`). Older holds on
                 `target` end too. The default covers every current hold on `target`. To retry a release that failed
                 without a response, pass the `request_id` and `seen` from the error's `metadata`.
@@ -376,7 +381,7 @@ class AsyncClient:
                 key, action, target and restriction cause one action, so the result can be an earlier proposal: the
                 incident's approval, whatever its evidence, or the open or rejected proposal of an identical report. A
                 hold answers reports until it is released, except while such a release is open. A repeated call
-                is always safe, so there is no `request_id`. The audit log stores a hash of the key.
+                is always safe, so there is no `request_id`. The audit log stores a hash of the masked key.
             cooldown_ms: For how long a rejection answers an identical report, and an approved action that is no hold
                 answers every report. From one second to one week. Defaults to one hour.
             wait_for_decision: Whether to wait until the proposal is decided or has expired. By default, the method
@@ -398,7 +403,7 @@ class AsyncClient:
             ResourceExhaustedError: Too many proposals are open at every voter, or at `node`.
             UndecidedError: The proposal was committed, but the wait for its decision timed out.
         """
-        evidence_copy = None if evidence is None else to_evidence(evidence)
+        evidence_copy = None if evidence is None else mask_evidence(action, to_evidence(evidence))
         target = encode_name(target) if isinstance(target, str) else target
         restriction = _restriction(action, deny, review)
         seconds = self._seconds(timeout_seconds)
@@ -427,8 +432,7 @@ class AsyncClient:
         if request_id and not self._transport.height and self._reader.can_confirm():
             with suppress(RemoteError):  # The height lets the client tell a reused ID from a node's false claim of one.
                 await self._reader.answer(GetHeadRequest(), min(seconds / 4, 1.0))
-        request_id = "" if incident else request_id or new_request_id()
-        salt = salt or hmac.digest(self.config.private_key, f"salt {request_id!a}".encode(), "sha256")[:16].hex()
+        request_id, salt = choose_id_and_salt("" if incident else request_id or None, salt, self.config.private_key)
         request = ProposeRequest(
             request_id,
             action,
@@ -477,7 +481,7 @@ class AsyncClient:
         Args:
             proposal_id: The ID of the proposal.
             value: `approve`, `reject` or `abstain`.
-            reason: The reason for the vote, in at most 1,024 characters.
+            reason: The reason for the vote, in at most 1,024 characters. Recognized credentials are masked.
             digest: The `digest` of the proposal that you reviewed. Pass it if time has gone by since, because a restore
                 of the only voter gives the IDs of lost proposals to new ones.
             request_id: The idempotency key. Defaults to a random ID.
@@ -492,6 +496,7 @@ class AsyncClient:
             ConflictError: The voter has already voted differently, or the proposal takes no more votes.
         """
         request = _checked(CastVoteRequest(request_id or new_request_id(), proposal_id, value, reason, digest))  # type: ignore[arg-type]
+        request = msgspec.structs.replace(request, reason=mask_reason(reason))
         voter = options["node"] = options.get("node") or self.config.single().voter_id
 
         def has_vote(proposal: ProposalInfo) -> bool:
@@ -541,7 +546,7 @@ class AsyncClient:
         Args:
             proposal_id: The ID of the approved proposal.
             outcome: `succeeded`, `failed`, `partial` or, under protocol version 4, `superseded`.
-            detail: A description of the result, in at most 1,024 characters.
+            detail: A description of the result, in at most 1,024 characters. Recognized credentials are masked.
             request_id: The idempotency key. Defaults to a random ID.
             **options: The call options `timeout_seconds` and `node`.
 
@@ -554,6 +559,7 @@ class AsyncClient:
         request = _checked(
             RecordExecutionRequest(request_id or new_request_id(), proposal_id, outcome, detail)  # type: ignore[arg-type]
         )
+        request = msgspec.structs.replace(request, detail=mask_reason(detail))
         voter = options["node"] = options.get("node") or await self._responsive_voter(options.get("timeout_seconds"))
         return await self._write(
             request,
@@ -1216,7 +1222,7 @@ def _checked(request: T) -> T:
     try:
         return convert.checked(request)
     except convert.FieldError as error:
-        raise UsageError(f"{error}, not {getattr(request, error.field, None)!r:.80}.") from error
+        raise UsageError(f"{error}, not {mask_text(repr(getattr(request, error.field, None))):.80}.") from error
 
 
 def has_stale_reachability(statuses: Mapping[str, ClusterStatus], since_ms: float, max_faulty: int = 0) -> bool:

@@ -21,6 +21,7 @@ from replication.api.client.failover import PATIENCE_SECONDS, first_accepted
 from replication.api.client.proofs import proven_proposal
 from replication.api.client.reads import Reader, doubted, time_left
 from replication.api.client.replies import CallTurn, NodeReply
+from replication.api.client.salts import retry_id
 from replication.api.client.transport import Transport, require_timeout
 from replication.api.descriptions import ProposalProof
 from replication.api.heights import HEIGHTS_VERSION
@@ -325,8 +326,8 @@ class Proposals:
         except (DeadlineExceededError, UnavailableError, ResponseError) as error:
             is_timeout = type(error) is DeadlineExceededError
             text = f"The call timed out after {seconds:.3g} s" if is_timeout else str(error).rstrip(".")
-            retry = {} if request.cooldown_ms else {"request_id": request.request_id}
-            options = "the same incident" if request.cooldown_ms else f"request ID {request.request_id} (--request-id)"
+            retry = {} if request.cooldown_ms else {"request_id": retry_id(request)}
+            options = "the same incident" if request.cooldown_ms else f"request ID {retry_id(request)} (--request-id)"
             if (newest := request.default_seen if request.seen is None else request.seen) is not None:
                 options = f"{'the same options' if request.cooldown_ms else options} and seen {newest} (--seen)"
                 retry["seen"] = str(newest)

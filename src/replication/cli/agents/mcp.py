@@ -10,12 +10,11 @@ from typing import Annotated
 
 import typer
 
-from replication._util.logs import configure_logging
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import MAX_SECONDS, parse_agent_name
 from replication.cli.common.output import note
 from replication.errors import CallerError
-from replication.protocol.schema.masks import mask_text
+from replication.node.setup.log_lines import configure_logging
 
 
 def proxy(
@@ -76,7 +75,7 @@ def proxy(
         transcript=not no_transcript,
     )
     environment = {name: value for name, value in os.environ.items() if name != TOKEN_VARIABLE}
-    configure_logging("info", agent, mask=mask_text)
+    configure_logging("info", agent)
     try:
         code = until_stopped(run_proxy(PermitClient(sidecar), settings, command, environment))
     except ServerStartError as error:

@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from agent_consensus._discovery import find_dev_directory
-from replication._util.logs import configure_logging
 from replication.admin.local.known_clusters import is_known
 from replication.cli.agents.gate import GateDirectoryOption, open_gate
 from replication.cli.common.discovery import suggest_directory
@@ -16,6 +15,7 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.options import DirectoryOption, GenesisOption, parse_agent_name, stored_agent_name
 from replication.cli.common.output import note
 from replication.errors import CallerError
+from replication.node.setup.log_lines import configure_logging
 
 
 def supervise(

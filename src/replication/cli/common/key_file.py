@@ -30,6 +30,7 @@ from replication.protocol.schema.approvers import (
     RequestGrant,
     RevokeGrant,
 )
+from replication.protocol.schema.free_text import mask_reason
 from replication.ui.text.status import find_device_owner
 
 
@@ -65,7 +66,7 @@ class KeyFile:
         name = self.approver.name
         if len(reason) > MAX_TEXT or not is_text(reason):
             raise CallerError(f"The reason must be text of at most {MAX_TEXT} characters.")
-        self.submit(Approval(self.cluster, name, proposal.digest, value, reason, host_time_ms()))
+        self.submit(Approval(self.cluster, name, proposal.digest, value, mask_reason(reason), host_time_ms()))
 
         def has_approval(current: ProposalInfo) -> bool:
             return any((approval.approver, approval.value) == (name, value) for approval in current.approvals)

@@ -19,6 +19,7 @@ from replication.cli.common.options import JsonOption
 from replication.cli.common.output import CommandResult, note, print_results
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError
+from replication.node.setup.log_lines import configure_logging
 from replication.ui.console.devices import ConsoleDirectory
 from replication.ui.console.server import ConsoleAddress, serve_local, serve_shared
 
@@ -100,6 +101,7 @@ def console(
             is_forwarded=forwarded,
             ready=lambda link: print_results(_link_result(link, voter, is_forwarded=forwarded), as_json=as_json),
         )
+    configure_logging("warning", "console")
     run_service(server, "The console has stopped.")
 
 

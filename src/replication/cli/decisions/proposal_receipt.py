@@ -14,6 +14,7 @@ from replication.cli.decisions.service_execute import executor_name
 from replication.errors import CallerError
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.schema.commands import Receipt
+from replication.protocol.schema.free_text import mask_reason
 from replication.protocol.schema.signatures import Signed
 
 
@@ -61,6 +62,8 @@ def receipt(
         else:
             # A receipt dated before the decision is invalid, and this host's clock may be behind.
             executed_ms = max(host_time_ms(), proven.time_ms)
-            unsigned = Receipt(proven.cluster, membership.epoch, proven.digest, outcome, detail, executed_ms)
+            unsigned = Receipt(
+                proven.cluster, membership.epoch, proven.digest, outcome, mask_reason(detail), executed_ms
+            )
             proposal = client.report_execution(Signed.by(name, key, unsigned))
     return CommandResult(proposal, *views.render_proposal(proposal, membership))

@@ -25,7 +25,7 @@ from replication._util.limits import MAX_COOLDOWN_MS, MAX_EVIDENCE_BYTES, parse_
 from replication._util.paths import open_file
 from replication._util.times import host_time_ms, parse_duration_ms
 from replication.api.client import Client
-from replication.api.evidence import read_evidence
+from replication.api.evidence import mask_evidence, read_evidence
 from replication.api.incidents import SHARED_RELEASE
 from replication.api.messages.agents import HoldInfo
 from replication.api.messages.cluster import Membership
@@ -191,7 +191,9 @@ def propose(
         )
         check_name().result()
     proposal = wait_for_receipt(client, proposal, membership)
-    is_own = not incident or (parse_proposal_id(proposal.id) > earlier and proposal.evidence == (content or {}))
+    is_own = not incident or (
+        parse_proposal_id(proposal.id) > earlier and proposal.evidence == mask_evidence(action, content or {})
+    )
     verb = "Created" if is_own else "Joined"
     messages = views.describe_update(f"{verb} {proposal.id}", proposal, membership)
     messages += describe_agent_status(client, proposal)

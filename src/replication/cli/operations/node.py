@@ -21,7 +21,6 @@ from typing import Annotated, Literal, NoReturn
 import typer
 
 from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
-from replication._util.logs import configure_logging
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
@@ -36,6 +35,7 @@ from replication.cli.common.output import CommandResult, confirm, is_interactive
 from replication.cli.common.signals import exiting_on_sigterm, interruptible
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.directory import NodeDirectory, check_access
+from replication.node.setup.log_lines import configure_logging
 from replication.node.storage.archives import DEFAULT_DIRECTORY
 from replication.protocol.schema.status_list import PendingAction, key_of
 from replication.protocol.verify.genesis_file import known_epochs, load_genesis

@@ -14,7 +14,6 @@ import msgspec
 from agent_consensus.formats.escape import printable
 from replication._util.files import read_file
 from replication._util.host.systemd import notify_ready
-from replication._util.logs import configure_logging
 from replication.admin.intake.alerts import MAX_BODY_BYTES, split_alerts
 from replication.admin.intake.rules import AlertReport, apply_rules, place_of
 from replication.admin.intake.service import OWN_CERTIFICATE, run_intake
@@ -27,9 +26,9 @@ from replication.cli.common.output import CommandResult
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_pinned_keys
+from replication.node.setup.log_lines import configure_logging
 from replication.protocol.crypto.pki import identity_from_certificate, key_digest
 from replication.protocol.crypto.roles import Role
-from replication.protocol.schema.masks import mask_text
 
 
 def intake(
@@ -68,7 +67,7 @@ def intake(
     reject_options("only --test selects a source", source=source)
     given: dict[str, Any] = dict(state=state, listen=listen, tls_cert=tls_cert, tls_key=tls_key, metrics=metrics)  # noqa: C408
     settings = replace(settings, **{key: value for key, value in given.items() if value is not None})
-    configure_logging("info", "intake", mask=mask_text)
+    configure_logging("info", "intake")
     service = run_intake(proposer_config(options), settings, options.timeout, notify_ready)
     run_service(service, "Stopped. Queued alerts are kept.")
     return None

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from replication._util.logs import configure_logging
 from replication.admin.enrollment.addresses import listen_address
 from replication.api.client.config import parse_endpoint
 from replication.cli.common.signals import run_service
 from replication.cli.operations.admin_issuer import IssuerDirOption, open_issuer, parse_lifetime
+from replication.node.setup.log_lines import configure_logging
 
 
 def issue(

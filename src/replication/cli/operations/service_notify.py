@@ -11,7 +11,6 @@ from typing import Annotated
 
 from replication._util.files import read_private, require_safe_parents
 from replication._util.host.systemd import notify_ready
-from replication._util.logs import configure_logging
 from replication._util.toml import read_toml
 from replication.admin.hosts.host_services import VIEWERS
 from replication.api.client import AsyncClient, ClientConfig
@@ -21,6 +20,7 @@ from replication.cli.common.main import ExitCode
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError, OperatorError, UsageError
+from replication.node.setup.log_lines import configure_logging
 from replication.protocol.schema.voting_rules import KNOWN_ACTIONS
 from replication.ui.notify.destinations import NotificationService, create_services
 from replication.ui.notify.messages import NotificationBuilder

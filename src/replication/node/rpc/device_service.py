@@ -20,6 +20,7 @@ from replication.api.messages.voting import ProposeRequest, StatementInfo, Submi
 from replication.consensus.approval import APPROVER
 from replication.consensus.holds import QUARANTINE, RELEASE
 from replication.consensus.model import Decision
+from replication.node.rpc.refused_credentials import require_masked
 from replication.node.rpc.tool_calls.grant_service import GrantService
 from replication.node.rpc.voting_service import SEARCH_SPAN, VoteService, accepted
 from replication.node.runtime.caller import Caller
@@ -76,6 +77,8 @@ class DeviceService:
             return await self._request_stop(signed, record)
         if isinstance(record, RevokeGrant):
             await self._grants.approved_grant(record.proposal_id)
+        if isinstance(record, Approval):
+            require_masked("statement", record.reason, self._core.application.epoch)
         statement = cast("DeviceStatement", signed)
         # Anyone can generate a key, so this voter relays only statements that would take effect.
         outcome = await self._driver.read(

@@ -17,8 +17,9 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, fold_name, is_family, lineage, looks_like_pattern
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
-from replication._util.limits import INCIDENTS_VERSION, WIDE_HOLDS_VERSION, parse_proposal_id
+from replication._util.limits import INCIDENTS_VERSION, MASKS_VERSION, WIDE_HOLDS_VERSION, parse_proposal_id
 from replication._util.times import host_time_ms
+from replication.api.evidence import mask_evidence
 from replication.api.incidents import NOT_ACTIVE, as_report, is_superseded_report
 from replication.api.messages.voting import (
     CastVoteRequest,
@@ -41,13 +42,14 @@ from replication.api.messages.voting import (
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE, STATUS_ACTIONS
 from replication.consensus.model import ProposalStatus
-from replication.errors import ReplicationError, UnavailableError
+from replication.errors import ReplicationError, UnavailableError, UsageError
 from replication.node.core.judge import AUTOMATIC_CHECKPOINTS
 from replication.node.errors import ArchivedError, BehindError, RequestRejectedError
 from replication.node.rpc.idempotency import IdempotencyCache
 from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.rpc.proposal_responses import open_proposals, past_votes, proposal_info
+from replication.node.rpc.refused_credentials import refuse_credential, refuse_token, require_masked
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import Driver
@@ -63,6 +65,7 @@ from replication.protocol.schema.action_names import misspelling_in_change
 from replication.protocol.schema.commands import Close, Receipt
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.evidence import Disclosure
+from replication.protocol.schema.free_text import mask_reason
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.schema.incidents import ReportTerms, key_hash
 from replication.protocol.schema.kinds import ProposalKind, kind_of
@@ -77,6 +80,8 @@ PROGRESS_SECONDS: Final = 2.0
 
 SEARCH_SPAN: Final = 20_000
 """The number of proposals that one search scans, so that its cost does not grow with the audit log."""
+
+_LITERAL: Final = "If one agent has exactly this name, pass --literal, or literal=True in a program"
 
 SeenNames = Callable[[Sequence[str]], Sequence[str]]
 """A function that returns the names of the agents that this voter has seen calling, given their possible prefixes."""
@@ -110,7 +115,15 @@ class VoteService:
 
     async def propose(self, request: ProposeRequest, caller: Caller) -> ProposalInfo:
         """Submit a proposal. If `wait_for_decision` is set, return only after the proposal is decided."""
-        return await self.propose_for(request, caller.identity.name)
+        evidence = request.evidence
+        if self._epoch.rules.protocol_version >= MASKS_VERSION:  # Before that, a retry can reach a node without masks.
+            try:
+                evidence = mask_evidence(request.action, evidence)
+            except UsageError as error:
+                raise field_error("evidence_json", f"is invalid. {error}", RpcReason.INVALID_EVIDENCE) from error
+        info = await self.propose_for(replace(request, evidence=evidence), caller.identity.name)
+        # A caller that compares the response with its request accepts missing evidence, but no other evidence.
+        return info if evidence is request.evidence else replace(info, evidence=None)
 
     async def propose_for(self, request: ProposeRequest, requested_by: str) -> ProposalInfo:
         """Check a request, and submit it as this voter's proposal. It counts against the quota of `requested_by`."""
@@ -129,11 +142,16 @@ class VoteService:
             if request.target:
                 problem += f". A name also covers its sub-agents, and must have {AGENT_FORM}"
             raise field_error("target", problem)
+        seen = _seen(self._core.application.state, request)
+        refuse_credential("request_id", request.request_id)
+        if not request.literal and not seen:  # An agent must not block its stop by its name, and a hold must end.
+            refuse_credential("target", request.target, _LITERAL)
+        if request.restriction is not None:
+            refuse_token("restriction", request.restriction.deny + request.restriction.review)
         if request.action in HOLD_ACTIONS and not request.literal:
             self._require_plain_name(request.target)
         if error := new_restriction_error(request.action, request.restriction):
             raise field_error("restriction", f"is invalid: {error}")
-        seen = _seen(self._core.application.state, request)
         request = self._named(replace(request, seen=seen) if request.incident else request, requested_by)
         rules = self._epoch.rules
         text = canonical_json(request.evidence or {})  # `from_message` has applied the rules for evidence.
@@ -165,17 +183,18 @@ class VoteService:
 
     def _require_plain_name(self, target: str) -> None:
         """Refuse the target of a hold if the hold would probably miss the agents that the caller means."""
-        literal = "If one agent has exactly this name, pass --literal, or literal=True in a program."
         if looks_like_pattern(target):
             problem = "looks like a pattern or a list, but it must name one agent, or be * for all agents"
-            raise field_error("target", f"{problem}. Make one proposal for each agent, or name their parent. {literal}")
+            raise field_error(
+                "target", f"{problem}. Make one proposal for each agent, or name their parent. {_LITERAL}."
+            )
         if self._epoch.rules.protocol_version >= WIDE_HOLDS_VERSION:
             return
         seen = self._seen_names((target[0].lower(), target[0].upper()))
         known = {name for agent in seen for name in lineage(agent) if fold_name(name) == fold_name(target)}
         if known and target not in known:
             problem = f"would not reach {min(known)}, because protocol version {WIDE_HOLDS_VERSION} is not active"
-            raise field_error("target", f"{problem}. Use that spelling. {literal}")
+            raise field_error("target", f"{problem}. Use that spelling. {_LITERAL}.")
 
     def _named(self, request: ProposeRequest, requested_by: str) -> ProposeRequest:
         """Check the fields that identify a request, and derive them if it reports an incident."""
@@ -232,6 +251,8 @@ class VoteService:
     async def cast_vote(self, request: CastVoteRequest, caller: Caller) -> ProposalInfo:
         """Cast this voter's vote on a proposal, which may be a late vote. Repeating the same vote has no effect."""
         requested_by = self._pinned_keys.require(caller)
+        refuse_credential("request_id", request.request_id)
+        request = replace(request, reason=mask_reason(request.reason))
         proposal = await read_proposal(self._driver, request.proposal_id)
         if request.digest not in ("", proposal.digest):
             raise RequestRejectedError(
@@ -311,6 +332,8 @@ class VoteService:
             raise RequestRejectedError(
                 Reason.NOT_APPROVED, f"{proposal.id} is not decided yet, so it cannot have been executed"
             )
+        refuse_credential("request_id", request.request_id)
+        request = replace(request, detail=mask_reason(request.detail))
         # Despite clock skew, execution cannot precede the decision.
         executed_ms = max(host_time_ms(), proposal.decided_ms)
 
@@ -340,6 +363,7 @@ class VoteService:
             raise field_error("receipt", f"must be a signed receipt: {error}") from error
         if not isinstance(signed.record, Receipt):
             raise field_error("receipt", "must be a signed receipt")
+        require_masked("receipt", signed.record.detail, self._epoch)
         outcome = await self._order(lambda ticket, now: self._core.submit_receipt(ticket, signed, now))
         return await read_proposal(self._driver, outcome.proposal_id)
 
@@ -359,6 +383,8 @@ class VoteService:
             if isinstance(signed.record, Receipt) and signed.record.proposal in unknown:
                 return Reason.UNKNOWN_PROPOSAL
             try:
+                if isinstance(signed.record, Receipt):
+                    require_masked("records", signed.record.detail, self._epoch)
                 async with asyncio.timeout(PROGRESS_SECONDS):
                     await self._order(lambda ticket, now: self._core.submit_receipt(ticket, signed, now))
             except TimeoutError:

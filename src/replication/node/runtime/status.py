@@ -35,6 +35,7 @@ from replication.node.errors import (
 )
 from replication.protocol.errors import CertificateError
 from replication.protocol.ledger.results import Reason
+from replication.protocol.schema.masks import mask_text
 
 MAX_MESSAGE_CHARACTERS: Final = 1_000
 """The maximum length of an error message. The message appears twice in the HTTP/2 trailers, which are limited to 8 KiB.
@@ -309,8 +310,8 @@ def failure_of(error: BaseException) -> RpcFailure:
     return RpcFailure(
         code,
         error.reason,
-        truncate_text(str(error), MAX_MESSAGE_CHARACTERS),
-        tuple((name, truncate_text(problem, 300)) for name, problem in getattr(error, "fields", ())[:8]),
+        truncate_text(mask_text(str(error)), MAX_MESSAGE_CHARACTERS),
+        tuple((name, truncate_text(mask_text(problem), 300)) for name, problem in getattr(error, "fields", ())[:8]),
         getattr(error, "metadata", None) or {},
     )
 

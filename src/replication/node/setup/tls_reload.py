@@ -25,7 +25,6 @@ from typing import Final
 import grpc
 
 from replication._util.files import MAX_PEM_BYTES, read_file
-from replication._util.logs import configure_logging
 from replication._util.ratelimit import RateLimiter
 from replication._util.shell import shell_quote
 from replication.api.credentials import POLL_SECONDS, FileStamps, file_stamps
@@ -39,6 +38,7 @@ from replication.node.setup.directory import (
     read_revoked,
     read_tls_files,
 )
+from replication.node.setup.log_lines import configure_logging
 from replication.protocol.crypto.pki import (
     certificate_to_pem,
     check_ca_bundle,
@@ -50,7 +50,6 @@ from replication.protocol.crypto.pki import (
 )
 from replication.protocol.crypto.roles import Identity, Role
 from replication.protocol.errors import CertificateError
-from replication.protocol.schema.masks import mask_text
 
 WARN_EVERY_SECONDS: Final = 86_400
 
@@ -66,7 +65,7 @@ def renew_at_start(path: Path) -> None:
         return
     access = check_access(path)
     config = access.config
-    configure_logging(config.log.level, config.id, log_format=config.log.format, mask=mask_text)
+    configure_logging(config.log.level, config.id, log_format=config.log.format)
     renewer = Renewer(path, Identity(access.genesis.cluster, Role.NODE, config.id))
     renewer.poll()
     if problem := _certificate_problem(access):

@@ -7,6 +7,7 @@ so most of this module makes sure that evidence which breaks a rule cannot win a
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Final
 
 from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
@@ -14,6 +15,7 @@ from replication.policy.engine import ProposalInput
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_names import condition_problems
 from replication.policy.result import Answer, Diagnostic, Evaluation
+from replication.protocol.schema.free_text import mask_reason
 
 NO_MATCH: Final = Evaluation(Answer.NONE, "no rule matched")
 
@@ -47,7 +49,7 @@ class ProposalRules:
     """
 
     def __init__(self, file: LoadedFile) -> None:
-        self._rules = file.content.proposal
+        self._rules = [replace(rule, reason=mask_reason(rule.reason)) for rule in file.content.proposal]
         self.conditions: list[tuple[str, Expression]] = []
         for index, rule in enumerate(self._rules):
             keys = ("proposal", index, "when")

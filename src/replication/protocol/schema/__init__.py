@@ -14,6 +14,7 @@ The others:
 * `genesis`, `epochs`, `voting_rules`, `recovery`: who votes and by which rules, from the start and after each change.
 * `approvers`: what a human's device signs.
 * `fields`, `secrets`: the shared field types, and the masks that replace secrets in stored text.
+* `free_text`: the masking of reasons, receipts and named values.
 * `tool_calls`: permits, verdicts, limits and grants.
 
 A record is signed, hashed, sent and stored as canonical JSON (RFC 8785), and `codec.decode` rejects any other encoding.

@@ -40,6 +40,7 @@ from replication.protocol.schema.approvers import (
     RequestGrant,
 )
 from replication.protocol.schema.fields import PublicKey, Signature
+from replication.protocol.schema.free_text import mask_reason
 from replication.ui.console.context import Console, ConsoleUser, parse_form
 from replication.ui.console.links import USED_LINK
 from replication.ui.console.sessions import SessionStore, csrf_token
@@ -127,6 +128,7 @@ class DeviceSignIn:
             Route("/enter", self.invitation),
             Route("/enter", self.device_request, methods=["POST"]),
             Route("/sign-in", self.sign_in, methods=["POST"]),
+            Route("/reasons", self.masked_reason, methods=["POST"]),
             Route("/statements", self.submit, methods=["POST"]),
             Route("/grant-requests", self.request_grant, methods=["POST"]),
             Route("/devices", self.devices),
@@ -181,6 +183,12 @@ class DeviceSignIn:
         next_path = form.get("next", "")
         path = next_path if re.fullmatch(r"(/[a-z0-9-]+)+", next_path) else "/"  # Prevents an open redirect.
         return self._console.start_session(self._directory.sessions.open(proof.key.hex()), path)
+
+    async def masked_reason(self, request: Request) -> Response:
+        """Return a reason with its credentials masked, because nobody can change it once a device has signed it."""
+        self._console.require_user(request)
+        reason = mask_reason((await parse_form(request)).get("reason", ""))
+        return Response(encode(reason), media_type="application/json")
 
     async def submit(self, request: Request) -> Response:
         """Forward a vote, a revocation or a device change to the cluster."""

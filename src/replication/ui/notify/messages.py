@@ -5,12 +5,13 @@ so a failed delivery is never retried with stale content. Only a `NewsItem` wait
 
 A notification contains a link but no voting button, because voting requires a key that a chat service does not have.
 Every title and line starts with this module's own words. Text from an agent follows as one identifier or in quotes,
-so that it cannot imitate the message.
+so that it cannot imitate the message. It is masked, because the audit log can have a credential.
 """
 
 from __future__ import annotations
 
 import datetime as dt
+import json
 import re
 import urllib.parse
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -27,8 +28,11 @@ from replication.api.messages.cluster import Membership
 from replication.api.messages.voting import ExecutionOutcome, ProposalInfo
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.rules import max_byzantine_faults
+from replication.protocol.schema.free_text import mask_argument
 from replication.protocol.schema.kinds import ProposalKind
+from replication.protocol.schema.masks import mask_document, mask_text
 from replication.protocol.schema.tool_calls.explanations import FindingRecord
+from replication.protocol.schema.tool_calls.grants import value_in
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.notify.settings import DEFAULT_APPROVED_ACTIONS, EventType, NotifySettings
 from replication.ui.text.calls import (
@@ -266,7 +270,7 @@ class NotificationBuilder:
         return f"{self._headline(urgent, now_ms)} (and {total - 1} more)", "\n\n".join(paragraphs)
 
     def _headline(self, notification: Notification, now_ms: int) -> str:
-        proposal = notification.proposal
+        proposal = notification.proposal and _with_masked_target(notification.proposal)
         if notification.news:
             return notification.news.headline
         if notification.missed:
@@ -283,7 +287,7 @@ class NotificationBuilder:
         return f"Decision {still}needed by {end:%H:%M %Z}{day}: {subject}"
 
     def _details(self, notification: Notification, membership: Membership | None) -> list[str]:
-        proposal = notification.proposal
+        proposal = notification.proposal and _with_masked_target(notification.proposal)
         if notification.news:
             void = ["A restore or a clock repair came afterward, so another proposal may now have this ID."]
             return [*void * notification.is_void, *notification.news.details]
@@ -324,6 +328,10 @@ class NotificationBuilder:
         yield "Without approval, the call does not run."
 
 
+def _with_masked_target(proposal: ProposalInfo) -> ProposalInfo:
+    return structs.replace(proposal, target=mask_text(proposal.target))
+
+
 def _describe_warnings(notification: Notification) -> list[str]:
     """Return the lines about one subject: its new warnings, those that have ended, and those that continue.
 
@@ -352,7 +360,7 @@ def _explain(finding: FindingRecord, include_evidence: bool) -> Escaped:
     else:
         text = f"The check {_phrase(finding.check)} flagged the call."
     if include_evidence and finding.value:
-        text += f" The value is {quote_shortened(finding.value, chat=True)}."
+        text += f" The value is {quote_shortened(mask_argument(finding.argument, finding.value), chat=True)}."
     return Escaped(text)
 
 
@@ -413,12 +421,15 @@ def _describe_outcome(proposal: ProposalInfo, membership: Membership | None) -> 
 
 
 def _describe_evidence(proposal: ProposalInfo) -> Iterator[Escaped]:
-    if call := ProposedCall.of(proposal.action, proposal.evidence):
+    evidence = mask_document(plain(proposal.evidence))
+    if call := ProposedCall.of(proposal.action, evidence):
         yield concat("Call: ", render_call(call.tool, call.arguments, MAX_EVIDENCE_CHARS, chat=True))
-    elif proposal.grant is not None:
-        yield concat("Grant: ", grant_scope(proposal.grant, chat=True))
-    elif proposal.evidence and not proposal.kind.is_change:
-        yield concat("Evidence: ", cut(render_value(plain(proposal.evidence), chat=True), MAX_EVIDENCE_CHARS))
+    elif (grant := proposal.grant) is not None:
+        value = json.loads(value_in(grant.evidence) or "null")
+        shown = grant.value if mask_argument(grant.argument, value) == value else ""
+        yield concat("Grant: ", grant_scope(structs.replace(grant, agent=proposal.target, value=shown), chat=True))
+    elif evidence and not proposal.kind.is_change:
+        yield concat("Evidence: ", cut(render_value(evidence, chat=True), MAX_EVIDENCE_CHARS))
 
 
 def _subject(proposal: ProposalInfo, epochs: EpochChain | None) -> str:
@@ -441,7 +452,7 @@ def _name(name: str) -> str:
 
 def _phrase(text: str) -> Escaped:
     """Quote prose. Its own quotation marks become apostrophes, because their escapes are hard to read."""
-    return cut(quote(re.sub('["`]', "'", text), chat=True), MAX_EVIDENCE_CHARS)
+    return cut(quote(re.sub('["`]', "'", mask_text(text)), chat=True), MAX_EVIDENCE_CHARS)
 
 
 def _shorten(text: str) -> str:

@@ -20,6 +20,7 @@ from replication.consensus.approval import APPROVER
 from replication.history.labels import VoteLabel
 from replication.history.report_sources import ReportInput
 from replication.history.summary import ProposalHistory
+from replication.protocol.schema.masks import mask_document, mask_text
 from replication.ui.html import moment
 
 MAX_CELL: Final = 16_000
@@ -77,7 +78,7 @@ def _row(report: ReportInput, proposal: ProposalHistory, labels: Mapping[str, Vo
     """Return the cells of a proposal by column. Every voter and approver of the whole log has two columns."""
     successes = [receipt for receipt in proposal.receipts if receipt.outcome == "succeeded"]
     executed_ms = successes[0].time_ms if successes else None
-    evidence = proposal.evidence
+    evidence = mask_document(proposal.evidence)
     cells = {
         "proposal": proposal.id,
         "proposed_utc": _time(proposal.proposed_ms),
@@ -110,6 +111,7 @@ def _row(report: ReportInput, proposal: ProposalHistory, labels: Mapping[str, Vo
     }
     if labels:
         cells |= _label_cells(proposal, labels.get(proposal.id))
+    cells = {name: text if name in ("evidence", "tool") else mask_text(text) for name, text in cells.items()}
     return {name: text if name.endswith("_utc") else as_text(text) for name, text in cells.items()}
 
 

@@ -288,3 +288,8 @@ def test_parse_command_with_script_that_cannot_start_raises_usage_error(tmp_path
     script.write_bytes(head + b"\ntrue\n")
     with pytest.raises(UsageError):
         parse_command(str(script))
+
+
+def test_command_output_is_masked_before_its_middle_is_cut(tmp_path: Path) -> None:
+    output = f"{'x' * 180} ghp_{'hunter2':036} {'y' * 2000}"
+    assert run(tmp_path, ["echo", output]).detail.startswith(f"{'x' * 180} [masked:github-toke…")

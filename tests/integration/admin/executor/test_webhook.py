@@ -279,3 +279,8 @@ def test_send_webhook_refuses_unusable_variable(monkeypatch: pytest.MonkeyPatch,
     with pytest.raises(UsageError, match=name) as error:
         send_webhook("https://127.0.0.1/")
     assert "ZZ" not in str(error.value)
+
+
+def test_webhook_response_is_masked_before_its_end_is_cut() -> None:
+    detail = result_of(response(500, f"{'x' * 995} ghp_{'hunter2':036}")).detail
+    assert detail.endswith("x [masked:github-to…")

@@ -246,3 +246,10 @@ def test_report_from_an_export_says_up_to_which_time_the_log_is_complete(report)
 )
 def test_report_with_unusable_options_is_refused(report, arguments):
     assert report(LedgerBuilder(), *arguments.split())[0] == ExitCode.USAGE
+
+
+def test_csv_masks_the_credentials_that_the_log_has_stored(report):
+    builder = with_reasons(["pwd=hunter2"])
+    builder.decide(evidence={"pin": 1234})
+    first, second = rows_of(report(builder, "--format", "csv"))
+    assert (first["m1 reason"], second["evidence"]) == ("pwd=[masked:password]", '{"pin": "[masked:number]"}')

@@ -403,6 +403,19 @@ def test_executor_keeps_receipt_that_only_one_voter_has_answered(
     assert (bool(setup.nodes.recipients("report", BYZANTINE)), setup.undelivered()[0].id) == (True, 1)
 
 
+def test_executor_masks_a_detail_from_its_journal_before_it_signs(setup: ExecutorSetup) -> None:
+    def note(signed: Any) -> None:
+        details.add(signed.record.detail)
+        raise NotFoundError("not in the audit log", reason="UNKNOWN_PROPOSAL")
+
+    details: set[str] = set()
+    setup.journal.start_attempt(turn_on("ab" * 32))
+    setup.journal.finish_attempt(turn_on("ab" * 32), ExecutionOutcome.SUCCEEDED, "pwd=hunter2", 1)
+    setup.nodes.overrides = {(voter, "report"): note for voter in VOTERS}
+    setup.run_rounds()
+    assert details == {"pwd=[masked:password]"}
+
+
 def test_executor_keeps_receipt_that_has_only_unverified_answers(setup: ExecutorSetup) -> None:
     proposal = setup.nodes.decide("terminate agent-7")
     for voter in VOTERS:

@@ -58,7 +58,20 @@ def test_rules_large_integers_keep_every_digit() -> None:
 
 def test_rules_secret_in_an_alert_is_masked() -> None:
     [reading] = read({"agent": "a", "command": f"gh auth login {'ghp_' + 'x7Qa' * 9}"})
-    assert evidence(reading)["command"].startswith("gh auth login [masked:github-token:40:")
+    assert evidence(reading)["command"] == "gh auth login [masked:github-token]"
+
+
+def test_rules_incident_key_is_masked_and_stays_distinct_if_that_makes_it_too_long() -> None:
+    texts = "psql postgres://app:hunter2@db/x", "pwd=abc " * 30 + "a", "pwd=abc " * 30 + "b"
+    readings = read([{"agent": "a", "key": text} for text in texts], rule(incident="alert.key", evidence="{}"))
+    short, *long = (reading.reports[0].incident for reading in readings)
+    assert short == "psql postgres://app:[masked:password]@db/x"
+    assert [len(key) for key in set(long)] == [64, 64]
+
+
+def test_rules_evidence_that_its_masks_make_too_large_is_an_error() -> None:
+    [reading] = read({"agent": "a", "text": "pwd=abc " * 8000})
+    assert "once masks replace its credentials" in reading.errors["r"]
 
 
 def test_rules_numbers_that_are_not_finite_become_text() -> None:

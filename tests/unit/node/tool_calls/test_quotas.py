@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from tests.support.enforcer.permits import request_for
 
 from replication._util.codec import encode
-from replication._util.logs import LineFormatter
 from replication.admin.doctor.permits import ProbeResult, check_probe, diagnose_permits
 from replication.api.messages.tool_calls.permits import PermitHealth, PermitProbe, PermitProblem, QuotaUsage
 from replication.node.core.tool_calls import denials
 from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator, probe_judgment
+from replication.node.setup.log_lines import LineFormatter
 from replication.node.tool_calls.permit_quotas import (
     MAX_ENFORCER_BYTES,
     REDUCED_STEPS,

@@ -272,3 +272,8 @@ def test_cel_regex_with_catastrophic_backtracking_pattern_finishes_quickly(patte
     started = time.thread_time()  # CEL runs in this thread; what other processes take does not count
     policy(rule(f"evidence.s.matches('{pattern}')")).evaluate(incident({"s": "a" * 60_000 + "!"}))
     assert time.thread_time() - started < 1  # a backtracking engine would outlast the universe
+
+
+def test_proposal_rule_with_a_credential_in_its_reason_votes_with_a_mask() -> None:
+    rules = policy(rule("true", reason="see https://ci:hunter2@ci.example"))
+    assert rules.evaluate(incident()).reason == "see https://ci:[masked:password]@ci.example"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from replication._util.times import host_time_ms
 from replication.api.messages.tool_calls.grants import (
@@ -14,6 +16,7 @@ from replication.api.messages.voting import ProposalInfo
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.rpc.refused_credentials import refuse_credential, refuse_token
 from replication.node.rpc.voting_service import VoteService, accepted, read_proposal
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
@@ -48,6 +51,9 @@ class GrantService:
             raise field_error("grant.agent", f"must have {AGENT_FORM}")
         if not value_in(grant.evidence):
             raise field_error("grant.value", f"must be {VALUE_FORM}", RpcReason.INVALID_EVIDENCE)
+        parts = [request.request_id, grant.agent, {grant.argument: json.loads(grant.value)}]
+        refuse_credential("grant", parts, "Approve each call instead")
+        refuse_token("grant.tool", [grant.tool])
         if existing := await self._driver.read(lambda store: _identical_grant(store, grant)):
             return await read_proposal(self._driver, existing)
         state = self._core.application.state

@@ -51,6 +51,11 @@ async function post(path, fields, failure) {
   throw new Error(`${failure} ${(page.getElementById("problem") ?? page.body).textContent}`);
 }
 
+// Nodes refuse a signed reason that contains a credential, so the console masks it first.
+async function masked(reason, failure = "Nothing was signed.") {
+  return reason && (await post("/reasons", { reason }, failure)).json();
+}
+
 // A grant takes two signatures: the request for its proposal, and the approval of that proposal.
 async function approveGrants(form, pair, reason) {
   const requests = [...form.querySelectorAll("[data-request]:checked")].map((box) => JSON.parse(box.dataset.request));
@@ -69,11 +74,11 @@ async function approveGrants(form, pair, reason) {
 // The console returns the approvals to sign. If no stop is open yet, it first returns a request for one.
 async function stopAgent(form) {
   const pair = await enrolledKey(), failure = "The agent may still be running.";
-  const reason = form.elements.reason.value.trim().toWellFormed();
   const ask = async (fields) => (await post(form.action, { key: form.elements.key.value, ...fields }, failure)).json();
   const approve = async (approval) =>
     post("/statements", { signed: await signed(pair, { ...approval, reason, signed_ms: Date.now() }) }, failure);
   form.ariaBusy = "true";
+  const reason = await masked(form.elements.reason.value.trim().toWellFormed(), failure);
   const answer = await ask({});
   const approvals = Array.isArray(answer) ? answer : await ask({ signed: await signed(pair, answer) });
   const failed = (await Promise.allSettled(approvals.map(approve))).find((result) => result.reason);
@@ -83,17 +88,17 @@ async function stopAgent(form) {
 }
 
 // The fields that complete an approval.
-function chosenVote(form, button) {
-  const reason = form.elements.reason?.value.trim().toWellFormed() ?? "";
+async function chosenVote(form, button) {
+  const typed = form.elements.reason?.value.trim().toWellFormed() ?? "";
   // The mark is `tool_calls.commands.ATTACK_MARK`.
-  if (button.value === "attack") return { value: "reject", reason: `[attack] ${reason}`.trim(), signed_ms: Date.now() };
-  return { value: button.value === "grant" ? "approve" : button.value, reason, signed_ms: Date.now() };
+  const reason = await masked(button.value === "attack" ? `[attack] ${typed}`.trim() : typed);
+  return { value: { attack: "reject", grant: "approve" }[button.value] ?? button.value, reason, signed_ms: Date.now() };
 }
 
 // Sign the same vote on each call of the Inbox's form (`voting._SignedVotes`). Canonical JSON has sorted keys.
 async function signedVotes(form, button) {
-  const record = { ...JSON.parse(form.dataset.approval), ...chosenVote(form, button) };
   const digests = form.dataset.digests.split(" ").sort();
+  const record = { ...JSON.parse(form.dataset.approval), ...(await chosenVote(form, button)) };
   const pair = await enrolledKey(), signatures = {};
   for (const proposal of digests) signatures[proposal] = JSON.parse(await signed(pair, { ...record, proposal })).signature;
   return JSON.stringify({ record, signatures });
@@ -102,7 +107,7 @@ async function signedVotes(form, button) {
 async function send(form, button) {
   const record = JSON.parse(form.dataset.record);
   if (record.type === "device") record.label = form.elements.label.value;
-  if (record.type === "approval") Object.assign(record, chosenVote(form, button));
+  if (record.type === "approval") Object.assign(record, await chosenVote(form, button));
   const pair = await (record.type === "device" ? newKey() : enrolledKey());
   form.elements.signed.value = await signed(pair, record);
   if (!form.isConnected) throw new Error("The page has changed. Review it and try again.");
