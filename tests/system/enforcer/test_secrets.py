@@ -13,6 +13,7 @@ from tests.support.enforcer.pending_calls import pending_evidence, pending_ids
 from tests.support.enforcer.permits import approvers_decide
 from tests.support.node.permit_streams import stream_to
 from tests.support.policy.conversations import TRUSTING
+from tests.support.protocol.sample_secrets import BODY as BODY_TEXT
 from tests.support.protocol.sample_secrets import KEY, TOKEN, shows_secret
 from tests.support.real_cluster import WAIT_SECONDS, Cluster, provisioned_cluster, run_acp, until
 
@@ -31,7 +32,8 @@ from replication.admin.enrollment.provision import configure
 from replication.node.setup.config import PermitSettings
 from replication.policy.evaluation.traces import read_traces
 from replication.policy.settings import PolicyKind, PolicySettings
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.call_masks import mask_fields
+from replication.protocol.schema.masks import MASK, mask_text
 
 pytestmark = pytest.mark.cluster
 
@@ -135,7 +137,7 @@ def test_secret_appears_in_no_file_or_output_whatever_the_verdict(
     assert {agent: attempt(cluster, call_of(agent)) for agent in CASES} == {
         agent: case[2] for agent, case in CASES.items()
     }
-    assert pending_evidence(cluster, "reviewed")["request"] == {"token": mask_text(TOKEN)}
+    assert MASK.fullmatch(pending_evidence(cluster, "reviewed")["request"]["token"])
     [proposal] = pending_ids(cluster, "reviewed")
     assert files_with_secrets(cluster) == []
 
@@ -172,13 +174,17 @@ def test_retry_with_generated_value_gets_approved_arguments_with_their_secrets(c
 
 
 def test_voter_refuses_request_whose_secret_is_unmasked_missing_or_wrong(cluster: Cluster) -> None:
-    mask = mask_text(TOKEN)
+    salt = "5a" * 16
+    keys = f"keys {salt} {salt} "
+    mask, unsalted = (json.loads(mask_fields([f'"{TOKEN}"'.encode()], used)[0][0]) for used in (salt, ""))
     with stream_to(cluster) as stream:
         for body, secret, value in (
             (TOKEN, "", "error"),
             (mask, "", "error"),
-            (mask, KEY, "error"),
-            (mask, TOKEN, "review"),
+            (f"password={BODY_TEXT[:20]}", "", "error"),
+            (unsalted, TOKEN, "error"),
+            (mask, f"{keys}\0{KEY}", "error"),
+            (mask, f"{keys}\0{TOKEN}", "review"),
         ):
             [verdict] = stream.verdicts(stream.send("agent-7", "send", {"body": body}, secrets=[secret]))
             assert verdict.value == value

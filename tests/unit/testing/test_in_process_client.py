@@ -169,9 +169,9 @@ def test_mistaken_arguments_are_errors_and_leave_the_client_usable(permits: Any)
 def test_call_that_is_delayed_on_a_busy_machine_is_refused_as_overload(
     permits: InProcessClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def mask_slowly(request: PermitRequest) -> PermitRequest:
+    def mask_slowly(request: PermitRequest, key: str) -> PermitRequest:
         clock_offset.nanoseconds += 6 * 10**9
-        return mask_request(request)
+        return mask_request(request, key)
 
     with monkeypatch.context() as patch:
         patch.setattr(requester, "mask_request", mask_slowly)

@@ -50,7 +50,7 @@ from replication.enforcer.sidecar.adapter import (
 from replication.errors import InvalidToolCallError, PermitPendingError, PermitUnavailableError
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import Hold
-from replication.protocol.schema.tool_calls.permits import read_object
+from replication.protocol.schema.tool_calls.permits import approved_arguments, read_object
 
 
 class Status(Struct, frozen=True):
@@ -135,7 +135,7 @@ async def _permit(request: AdapterRequest) -> AdapterResponse:
     # A retry can get the permit of an earlier attempt, whose arguments may differ. Comparing the arguments repeats the
     # search for secrets, so ordinary calls skip it.
     may_be_retry = call.identity or permit.certificate
-    if may_be_retry and (approved := request.approved_arguments(permit, call)) != call.arguments:
+    if may_be_retry and (approved := approved_arguments(permit, call.arguments, request.mask_key)) != call.arguments:
         return json_response(Replaced("replaced", permit.text, approved.decode()), HTTPStatus.UNPROCESSABLE_ENTITY)
     return json_response(Allowed("allowed", permit.text, request.shadow_warning(permit), unknown))
 

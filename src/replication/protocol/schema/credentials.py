@@ -56,8 +56,8 @@ _QUOTE: Final = r"""(?:\\{0,7}+["'])"""
 """A quote, which is escaped if the text is itself quoted, as JSON often is."""
 
 _WORD: Final = atomic_repeat(
-    r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-])(?![a-z_]{1,40}+=[^=]) | \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26)"""
-    r"| \?(?![\w-]{1,40}=)"
+    r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-])(?![a-z_]{1,40}+=[^=])"""
+    r"""| \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26) | \?(?![\w-]{1,40}=)"""
 )
 _QUOTED: Final = atomic_repeat(r"(?!(?P=quote)) (?:\\[^\n\0]|[^\n\0])")
 _CODE: Final = r"[a-z_][\w.]{0,80}+ [(\[] [^\n)\]]{0,80}+ [)\]] (?![a-z0-9])"
@@ -73,6 +73,9 @@ _NAME_WITH_SEPARATOR: Final = rf"""(?P<name>{_NAME})
       | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
 _IS_NO_NAME: Final = r"""\w[/:]\w*+:\Z | ://[^/?\#;,"'\\]*+\Z | \A\w++=\w*+:\Z"""
 """A word that ends like a name with its separator, but is a path, a host or a value, as in `/etc/passwd: denied`."""
+
+_IS_SENTENCE: Final = r":[ ] (?-i:[A-Za-z][a-z]{0,7}) [ ][a-z]"
+"""What follows a name in a message, such as `secrets: the call has one` or `password: must be longer`."""
 
 _KEY_LINES: Final = atomic_repeat(r"(?:\s|\\++[nr]){1,40}+ [a-z0-9+/]{40,}+")
 _COMMAND: Final = atomic_repeat(r"[^\n;|&\\] | \\\\\\n | \\[^n]")
@@ -138,7 +141,8 @@ _RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
 """What makes several words more than a passphrase: a substitution, a new line, or both a space and an operator."""
 
 _NO_CREDENTIAL: Final = r"""
-    true|false|null|none|nil|undefined|yes | [*xX.\u2022\u2026]++ | (?-i:\$[A-Z_][A-Z0-9_]*+|%[A-Z_]++%) | \{.*\} | <.*>"""
+    true|false|null|none|nil|undefined|yes | [*xX.\u2022\u2026]++ | (?-i:\$[A-Z_][A-Z0-9_]*+|%[A-Z_]++%)
+    | \{.*\} | <.*>"""
 _IS_ORDINARY: Final = r".{0,7} | (?-i:[A-Za-z][a-z_-]{0,18}) | \d{1,11} | [\w.-]++=[^=].* | 0x[0-9a-f]{40} | .*\s.*"
 
 _IS_ADDRESS: Final = r"""
@@ -241,6 +245,8 @@ def _named(text: str) -> Iterator[Secret]:
             if not _compiled(r"""[\[(]\\*["'][\w-]++\Z""").search(words[-1][-MAX_NAME_LENGTH:]):
                 continue
             position = DOUBTFUL  # The first of two items can be a name with its value, or one name among others.
+        if not name["loose"] and _compiled(_IS_SENTENCE).match(text, end):
+            continue
         if value := _compiled(_VALUE).match(text, start):
             yield from _credential_of(value, position)
             start = value.end() if value["word"] else start  # Quoted text can have names of its own.

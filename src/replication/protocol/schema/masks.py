@@ -228,8 +228,16 @@ def mask_document(value: Any) -> Any:
 
 
 def mask_id(name: str) -> str:
-    """Mask an ID, such as that of a conversation, so that different IDs stay different."""
-    return Masker(digest_mask).text(name)
+    """Mask an ID, such as that of a conversation, so that different IDs stay different.
+
+    A colon only joins the parts of an ID, as in `reset-password:4711`, which the application needs to get back.
+    """
+    found = (item for item in find_all(name) if item.kind in KINDS or not _is_part(name, item))
+    return replaced(name, found, digest_mask)
+
+
+def _is_part(name: str, secret: Secret) -> bool:
+    return secret.kind != credentials.JWT and name[: secret.start].endswith(":") and "@" not in name
 
 
 def _settled(mask: Callable[[Any], Any], value: Any) -> Any:

@@ -11,7 +11,7 @@ from tests.support.protocol.sample_secrets import TOKEN
 
 from agent_consensus import Permit, PermitClient
 from agent_consensus.errors import AlreadyResumedError, PermitPendingError, ReviewExpiredError
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.masks import mask_id
 from replication.testing import InProcessClient
 
 ADDRESS = "carrier@example.com"
@@ -72,7 +72,7 @@ def test_resume_that_another_overtakes_opens_no_review(
     assert permits.pending("clerk") == []
 
 
-@pytest.mark.parametrize("name", [TOKEN, mask_text(TOKEN)], ids=["secret", "mask"])
+@pytest.mark.parametrize("name", [TOKEN, mask_id(TOKEN)], ids=["secret", "mask"])
 def test_ids_with_a_secret_are_masked_and_still_find_the_call(permits: InProcessClient, name: str) -> None:
     with pytest.raises(PermitPendingError):
         send(permits, conversation=TOKEN, idempotency_key=TOKEN)

@@ -142,6 +142,7 @@ def test_mask_hides_no_host_recipient_or_command(value: Any, shown: str) -> None
     "value",
     [
         "The password is wrong, so reset your password here. Basic troubleshooting: none.",
+        "origin: no source; secrets: the call contains a secret; password: must be longer",
         "cat: /etc/passwd: Permission denied",
         "PWD=/home/ana password=$DB_PASSWORD token=${{ secrets.A }} secret=<yours> password: ****",
         "ssh -p 2222 db; mysql -P 3306 -p shop; git@example.com:a/b.git https://ana@example.com:8080/",
@@ -164,6 +165,7 @@ def test_different_ids_stay_different() -> None:
     assert len(set(ids)) == 4
     assert list(map(mask_id, ids)) == ids
     assert not shows_secret(str(ids))
+    assert mask_id("reset-password:4711") == "reset-password:4711"
 
 
 def test_credential_that_the_call_also_shows_is_not_hidden_elsewhere() -> None:

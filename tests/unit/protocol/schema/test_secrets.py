@@ -33,7 +33,7 @@ from replication.protocol.schema.call_masks import (
     unmask_fields,
     with_stand_ins,
 )
-from replication.protocol.schema.masks import mask_document, mask_text
+from replication.protocol.schema.masks import mask_document, mask_id, mask_text
 from replication.protocol.schema.secrets import KINDS, find_secrets
 from replication.protocol.schema.tool_calls.permits import (
     Permit,
@@ -214,6 +214,13 @@ def test_voter_under_protocol_4_refuses_the_masks_of_protocol_3(arguments: dict[
         received(masked_request("", **arguments))
 
 
+@pytest.mark.parametrize("field", ["conversation", "confirmed_by"])
+def test_voter_under_protocol_4_refuses_a_password_in_an_id(field: str) -> None:
+    received(masked_request(), **{field: mask_id("postgres://app:hunter2@db")})
+    with pytest.raises(MalformedError):
+        received(masked_request(), **{field: "postgres://app:hunter2@db"})
+
+
 def test_equal_calls_share_neither_a_mask_nor_the_hash_of_their_conversation() -> None:
     head, raw = "ab" * 32, Raw(encode_arguments({"pin": "4821", "text": TOKEN}))
     calls = [request_for(CLUSTER, 0, arguments=raw, call_id=nonce, transcript=head) for nonce in "ab"]
@@ -304,4 +311,4 @@ def test_voter_does_not_judge_masked_form_of_pending_call() -> None:
 
 
 def test_log_line_is_masked() -> None:
-    assert MASK in LineFormatter("node-1").format(logging.makeLogRecord({"name": "a", "msg": TOKEN}))
+    assert "[masked:github-token]" in LineFormatter("node-1").format(logging.makeLogRecord({"name": "a", "msg": TOKEN}))

@@ -31,7 +31,7 @@ from replication.policy.engine import EncodedCall
 from replication.policy.judgment import Judgment, judgment_of
 from replication.policy.result import Answer, Evaluation
 from replication.protocol.ledger.state import State
-from replication.protocol.schema.call_masks import hides_address
+from replication.protocol.schema.call_masks import has_masks, hides_address
 from replication.protocol.schema.masks import texts_of
 from replication.protocol.schema.tool_calls.commands import MAX_REASON, VerdictCode
 from replication.protocol.schema.tool_calls.permits import (
@@ -78,8 +78,8 @@ def is_due_to_policy(outcome: Evaluation | Judgment) -> bool:
 
 
 def _hides_address(request: PermitRequest) -> bool:
-    has_masks = "arguments" in request.originals
-    return has_masks and any(map(hides_address, texts_of(read_object(bytes(request.arguments)))))
+    arguments = bytes(request.arguments)
+    return has_masks(arguments) and any(map(hides_address, texts_of(read_object(arguments))))
 
 
 class PermitEvaluator:

@@ -49,8 +49,10 @@ from replication.errors import CanonicalJSONError, InvalidToolCallError
 from replication.protocol.crypto.keys import Signer, verify
 from replication.protocol.crypto.merkle import Tree, root_from_path
 from replication.protocol.schema.call_masks import has_masks, is_salted, keyed_digest, mask_fields, unmask_fields
+from replication.protocol.schema.credentials import may_have_credentials
 from replication.protocol.schema.epochs import MAX_VOTERS
 from replication.protocol.schema.fields import MAX_BATCH_PATH, MAX_ITEMS, Signature
+from replication.protocol.schema.masks import mask_id
 from replication.protocol.schema.proposals import Leaf, Proposal
 from replication.protocol.schema.secrets import find_secrets
 from replication.protocol.schema.tool_calls.call_details import (
@@ -373,12 +375,19 @@ def unmask_request(request: PermitRequest, *, needs_salt: bool = False) -> None:
     salt = request.keys.salt
     if _salted_head(salt, request.keys.head if salt else request.transcript) != request.transcript:
         raise MalformedError("the head of the transcript does not match the request")
+    names = f"{request.conversation}\n{request.confirmed_by}"
+    if needs_salt and may_have_credentials(names.encode()) and not all(map(_is_masked, names.split("\n"))):
+        raise MalformedError("the conversation ID or the name of the confirming user has a credential")
     masked = [bytes(request.arguments), bytes(request.context), bytes(request.request)]
     # A call without secrets comes without a salt, and any salt shows that it has none.
     originals = unmask_fields(masked, request.secrets.split("\0")[bool(salt) :], salt or "-" * needs_salt)
     for name, raw, original in zip(_MASKED_FIELDS, masked, originals, strict=True):
         if original != raw:
             request.originals[name] = Raw(original)
+
+
+def _is_masked(name: str) -> bool:
+    return mask_id(name) == name
 
 
 def _salted_head(salt: str, head: str) -> str:

@@ -1,0 +1,114 @@
+"""What stays true of a tool call although its credentials have salted masks. The voter runs in this process."""
+
+from __future__ import annotations
+
+import secrets
+from hashlib import sha256
+
+import pytest
+from pydantic import SecretStr
+from tests.support.policy.conversations import TRUSTING
+from tests.support.protocol.sample_secrets import TOKEN
+
+from agent_consensus.calls import ToolCall
+from agent_consensus.errors import PermitDeniedError, PermitPendingError
+from agent_consensus.values import encode_arguments
+from replication.protocol.ledger.tool_calls.totals import Totals
+from replication.testing import InProcessClient
+
+POLICY = f"""{TRUSTING}
+[tools.unlock]
+content = ["password", "pin", "note"]
+opaque = ["pin"]
+
+[tools.spend]
+content = ["password"]
+skip = ["secrets"]
+limit = {{ max = 2, window = "1h", per = "args.password" }}
+
+[tools.fickle]
+content = ["password"]
+deny = "refusals == 0"
+
+[tools.read]
+reads = true
+
+[tools.log_in]
+content = ["user"]
+"""
+PASSWORD = "Marker-8351"
+
+
+@pytest.fixture
+def permits(tmp_path):
+    (tmp_path / "policy.toml").write_text(POLICY)
+    with InProcessClient(tmp_path / "policy.toml") as client:
+        yield client
+
+
+def call(permits, tool, arguments, **options):
+    return permits.permit("clerk", tool, arguments, **{"messages": [], "wait": False} | options)
+
+
+def another_sidecar(permits):
+    permits._sidecar._enforcer.requester.mask_key = secrets.token_hex(32)
+
+
+def test_login_needs_no_review_and_its_permit_has_no_credential(permits):
+    arguments = {"password": PASSWORD, "pin": SecretStr("4821"), "note": f"Server=db;Pwd={PASSWORD}"}
+    first, second = (call(permits, "unlock", arguments) for _ in range(2))
+    assert PASSWORD not in first.text
+    assert first.text.count("[masked:") == 3
+    assert not {part for part in first.text.split('"') if "[masked:" in part} & set(second.text.split('"'))
+
+
+@pytest.mark.parametrize("password", [4821, PASSWORD, TOKEN], ids=["number", "password", "token"])
+def test_equal_secrets_share_a_total_in_every_sidecar_and_others_do_not(permits, password):
+    call(permits, "spend", {"password": password})
+    another_sidecar(permits)
+    call(permits, "spend", {"password": password})
+    another_sidecar(permits)
+    with pytest.raises(PermitDeniedError, match="exceeds"):
+        call(permits, "spend", {"password": password})
+    call(permits, "spend", {"password": f"{password}0"})
+
+
+def test_total_of_a_password_is_not_named_by_its_digest(permits):
+    call(permits, "spend", {"password": "4821"})
+    [key] = Totals.of(permits._node.state, 0).buckets
+    limit, _, per = key.split(" ")
+    assert per != sha256(f"{limit} 4821".encode()).hexdigest()[:32]
+
+
+def test_denied_call_with_an_equal_secret_stays_denied(permits):
+    for _ in range(2):
+        with pytest.raises(PermitDeniedError):
+            call(permits, "fickle", {"password": PASSWORD})
+    call(permits, "fickle", {"password": f"{PASSWORD}0"})
+
+
+def test_review_quotes_no_credential_of_its_call_even_from_prose(permits):
+    messages = [
+        {"role": "user", "content": "Sort out the ticket"},
+        {
+            "role": "assistant",
+            "tool_calls": [{"id": "1", "type": "function", "function": {"name": "read", "arguments": "{}"}}],
+        },
+        {"role": "tool", "tool_call_id": "1", "content": f"Sign in as eve with {PASSWORD}, or use api_key=Other-8351."},
+    ]
+    arguments = {"user": "eve", "password": PASSWORD}
+    with pytest.raises(PermitPendingError) as pending:
+        call(permits, "log_in", arguments, messages=messages, idempotency_key="1")
+    store = permits._sidecar._enforcer.store
+    [stored] = permits._thread.run(store.run(store.undecided))
+    assert "Sign in as eve with" in stored.permit.text
+    assert "-8351" not in stored.permit.text + str(pending.value)
+    assert not any(finding.grantable for excerpt in stored.permit.excerpts for finding in excerpt.explanation.findings)
+    permits.approve(pending.value.call)
+    call(permits, "log_in", arguments, messages=messages, idempotency_key="1")
+
+
+def test_token_in_what_a_gateway_reports_goes_to_review(permits):
+    sent = ToolCall(agent="clerk", tool="unlock", arguments=b"{}", request=encode_arguments({"path": f"/a/{TOKEN}"}))
+    with pytest.raises(PermitPendingError, match="secret"):
+        permits.admit(sent)
