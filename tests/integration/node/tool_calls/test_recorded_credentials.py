@@ -165,7 +165,7 @@ def test_denial_of_a_logged_call_covers_its_repetition() -> None:
 @pytest.mark.parametrize("is_recording", [True, False])
 def test_draft_has_no_credential_and_no_stand_in(tmp_path: Path, is_recording: bool) -> None:
     arguments = {"password": PASSWORD, "realm": PASSWORD, "cvv": 48271936, "amount_pin": 48271936, "region": "eu"}
-    schema = {"properties": {name: {} for name in arguments} | {"password": {"enum": [PASSWORD]}}}
+    schema = {"properties": {name: {} for name in (*arguments, "amount")} | {"password": {"enum": [PASSWORD]}}}
     entries = entries_of_tool({"name": "login", "description": f"Try {PASSWORD}", "inputSchema": schema})
     calls = [entries + ran(tool, "", **arguments) for tool in ("login", "open", "close")]
     source = tmp_path / "calls"
