@@ -29,6 +29,14 @@ def caller() -> tuple[int, int]:
     return (int(uid), int(gid)) if uid.isdecimal() and gid.isdecimal() else (os.geteuid(), os.getegid())
 
 
+def is_trusted_owner(uid: int) -> bool:
+    """Return whether a user's links and code count as those of this process.
+
+    In a user namespace, root's files belong to the owner of /. The owner of this program's files controls it anyway.
+    """
+    return uid in (0, os.geteuid()) or uid in (caller()[0], Path("/").stat().st_uid, Path(__file__).stat().st_uid)
+
+
 def is_container_mount(status: os.stat_result) -> bool:
     """Return whether a file is on a volume or a bind mount of a container, whatever its image."""
     return status.st_dev != Path("/").stat().st_dev and (is_container() or any(map(os.path.exists, _CONTAINER_MARKS)))

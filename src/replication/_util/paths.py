@@ -20,7 +20,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple, cast
 
-from replication._util.ownership import caller, is_container_mount, is_host_file, is_shared
+from replication._util.ownership import caller, is_container_mount, is_host_file, is_shared, is_trusted_owner
 
 _MAX_STEPS: Final = 4096
 """The most names in a path and in its links, which can form a loop."""
@@ -227,9 +227,8 @@ def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_wri
 
 
 def _is_foreign(path: str | Path, status: os.stat_result) -> bool:
-    """Return whether a file belongs to another user. In a user namespace, root's files belong to the owner of /."""
-    is_own = status.st_uid in (0, os.geteuid()) or status.st_uid in (caller()[0], Path("/").stat().st_uid)
-    return not is_own and not is_host_file(Path(path), status)
+    """Return whether a file belongs to another user."""
+    return not is_trusted_owner(status.st_uid) and not is_host_file(Path(path), status)
 
 
 def _control(directory: Path, status: os.stat_result) -> str:

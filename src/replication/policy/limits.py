@@ -86,7 +86,7 @@ class Limits:
         if len(covering) > MAX_CHARGES:
             raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
         # Forget the values that no longer have a total, so that the table stays bounded.
-        if len(self._values) + len(self._names) >= 4 * MAX_BUCKETS:
+        if len(self._values) >= 2 * MAX_BUCKETS:
             self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
             self._names = {digest: per for digest, per in self._names.items() if per in self._values}
         values = CallValues(request)

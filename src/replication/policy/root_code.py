@@ -18,11 +18,16 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
+from replication._util.errors import KeyFileError
 from replication._util.host.systemd import TMPFILES, UNCONFINED
-from replication._util.ownership import caller, is_container_mount, is_shared, is_writable_by_others
+from replication._util.ownership import caller, is_container_mount, is_shared, is_trusted_owner, is_writable_by_others
 from replication._util.paths import Place, locate
 from replication.policy.errors import PolicyError
 from replication.policy.modules import Module, PinnedLoader
+
+
+class UntrustedCodeError(PolicyError, KeyFileError):
+    """Another user can change a policy's code, so root does not run it."""
 
 
 def require_trusted(path: Path, *, missing_ok: bool = False) -> None:
@@ -44,9 +49,8 @@ def _require_trusted_step(place: Place) -> None:
     if stat.S_ISLNK(status.st_mode) or is_container_mount(status):  # `locate` judges links, and the host its mounts.
         return
     is_writable = is_shared if stat.S_ISDIR(status.st_mode) else is_writable_by_others
-    owners = 0, caller()[0], Path("/").stat().st_uid  # In a user namespace, root's files belong to the owner of /.
-    if status.st_uid not in owners or (is_writable(path, status) and is_writable(path, status, caller())):
-        raise PolicyError(
+    if not is_trusted_owner(status.st_uid) or (is_writable(path, status) and is_writable(path, status, caller())):
+        raise UntrustedCodeError(
             f"Root does not run this policy's Python code, because another user can change {path} (owner "
             f"{status.st_uid}, mode {stat.S_IMODE(status.st_mode):04o}). Run the command as the node's user, or check "
             "the files and let only root write to them."
