@@ -54,6 +54,8 @@ IN_TEXT = [
     "client_secret = '{}'",
     "connect(user='ana', passwd='{}')",
     "The log has password: {} in line 3",
+    "Your OTP is: {}",
+    "The secret key is '{}'.",
     "<Password>{}</Password>",
     '{"user": "ana", "apiKey": "{}"}',
     '["tool", "--password", "{}"]',

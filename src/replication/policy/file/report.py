@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Final
 
+from agent_consensus.formats.transcripts import EntryKind
 from replication._util.logs import describe
 from replication.policy.cel import short_text
 from replication.policy.checks.budget import InlineBudget, NeedsWorkerError, TooComplexError
@@ -25,6 +26,9 @@ from replication.policy.modules import missing_file_cause, with_original_paths
 from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.credentials import position_of
 from replication.protocol.schema.masks import Masker, credentials_of, plain_mask
+
+MAX_EARLIER_CHARACTERS: Final = 32 * 1024
+"""The length of the earlier calls whose credentials an explanation masks even in prose."""
 
 _ALLOWED: Final = Evaluation(Answer.ALLOW, "no rule or check objected")
 _NOTHING_TO_QUOTE: Final = Origins(Labels(), is_untrusted=True)
@@ -108,7 +112,8 @@ class Report:
         answer = self.answer
         if answer is Answer.ALLOW:
             return _ALLOWED
-        known = credentials_of([call.encoded_arguments or call.arguments, call.context, call.request])
+        fields = [call.encoded_arguments or call.arguments, call.context, call.request]
+        known = credentials_of(fields, _earlier_arguments(call))
         masker = Masker(plain_mask, known)
         masked = dict.fromkeys(_masked(finding, masker) for finding in dict.fromkeys(self.findings))
         findings = tuple(sorted(masked, key=lambda finding: not finding.deny))
@@ -132,6 +137,15 @@ class Report:
             first_user_message=first_message if first_message != user_message else "",
             accepts_confirmation=self.accepts_confirmation,
         )
+
+
+def _earlier_arguments(call: ToolCallInput) -> Iterator[str]:
+    """Yield the arguments of the conversation's latest calls, as far as they fit into `MAX_EARLIER_CHARACTERS`."""
+    room = MAX_EARLIER_CHARACTERS
+    for prefix in call.transcript.prefixes() if call.transcript else ():
+        if prefix.last and prefix.last.kind is EntryKind.CALL and len(prefix.last.text) <= room:
+            room -= len(prefix.last.text)
+            yield prefix.last.text
 
 
 def _masked(finding: Finding, masker: Masker) -> Finding:

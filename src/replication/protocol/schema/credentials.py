@@ -43,10 +43,9 @@ _WORD_START: Final = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z]))|(?<=\\[nrt]))"
 _NAME: Final = rf"""(?=[acekmoprst])
     (?: (?P<{PASSWORD}> pass[_-]?(?:word|wd|phrase|code) | (?:ssh|require|store|key)pass
                       | {_WORD_START} (?:pass|pwd|pw|pin|t?otp|cv[cv]) )
-      | (?P<{CREDENTIAL}> secret
-                        | (?:access|account|api|app|application|auth|client|encryption|master|private|secret|session
+      | (?P<{CREDENTIAL}> (?:access|account|api|app|application|auth|client|encryption|master|private|secret|session
                             |signing|subscription) [ _.-]? key
-                        | (?:access|api|auth|private|refresh|security|session) [ _.-]? token )
+                        | (?:access|api|auth|private|refresh|security|session) [ _.-]? token | secret )
       | (?P<{DOUBTFUL}> (?<!page)(?<!page_)(?<!next)(?<!next_)token | credential | authorization | cookie
                       | {_WORD_START}auth | (?<=[?&])(?:key|sig|signature) | (?<=amz-)signature ) )
     {_SUFFIX}"""
@@ -70,6 +69,7 @@ _NAME_WITH_SEPARATOR: Final = rf"""(?P<name>{_NAME})
     (?: {_QUOTE}? \]? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
       | > (?=[^<>\n]{{1,200}}+</)
       | {_QUOTE}? (?:[,\s]|\\n){{1,40}}+ {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
+      | [ ] (?:is|was) :? [ ] (?={_QUOTE}?[^\s\d]{{0,40}}+\d)
       | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
 _IS_NO_NAME: Final = r"""\w[/:]\w*+:\Z | ://[^/?\#;,"'\\]*+\Z | \A\w++=\w*+:\Z"""
 """A word that ends like a name with its separator, but is a path, a host or a value, as in `/etc/passwd: denied`."""
@@ -241,7 +241,7 @@ def _named(text: str) -> Iterator[Secret]:
         words = text[max(end - 3 * MAX_NAME_LENGTH, 0) : end].replace("\\n", " ").rsplit(maxsplit=5)
         if _compiled(_IS_NO_NAME).search(words[-1][-MAX_NAME_LENGTH:] + text[end]):
             continue
-        if name["loose"] and not _takes_operand(words) and not (name[PASSWORD] and text.startswith("'", start)):
+        if name["loose"] and not _takes_operand(words) and not (name[PASSWORD] and text.startswith(" '", end)):
             if not _compiled(r"""[\[(]\\*["'][\w-]++\Z""").search(words[-1][-MAX_NAME_LENGTH:]):
                 continue
             position = DOUBTFUL  # The first of two items can be a name with its value, or one name among others.

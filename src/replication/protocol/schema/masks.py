@@ -128,14 +128,10 @@ def find_all(text: str, known: Collection[str] = (), position: str = "", before:
     """Return everything in a text that needs a mask, in order and without overlaps. See `Masker`."""
     found = list(find_secrets(text, is_strict=True))
     shape = _blanked(MASK.sub(lambda mask: "\0" * len(mask[0]), text) if "[masked:" in text else text, found)
-    if positioned := find_credentials(shape, position, before):
-        found += positioned
-        shape = _blanked(shape, positioned)
+    found += find_credentials(shape, position, before)
     for value in [shape] if shape in known else islice(known, MAX_KNOWN):
-        if copies := list(_copies(value, shape)):
-            found += copies
-            shape = _blanked(shape, copies)
-    return sorted(found, key=lambda secret: secret.start)
+        found += _copies(value, shape)
+    return credentials.merged(text, found)
 
 
 def find_within(text: str, windows: Sequence[range], known: Collection[str] = ()) -> list[Secret]:
@@ -169,17 +165,18 @@ def _copies(value: str, text: str) -> Iterator[Secret]:
     start = 0
     while (start := text.find(value, start)) >= 0:
         stop = start + len(value)
-        is_escaped = text[max(start - 2, 0) : start] in ("\\n", "\\t")
-        if (is_escaped or not text[max(start - 1, 0) : start].isalnum()) and not text[stop : stop + 1].isalnum():
+        before = text[max(start - 2, 0) : start]
+        is_start = not before[-1:].isalnum() or before[0] in "\\-"  # The letter of an escape or an option ends a word.
+        if is_start and not text[stop : stop + 1].isalnum():
             yield Secret(CREDENTIAL, value, start)
         start = stop
 
 
-def credentials_of(value: Any) -> Collection[str]:
+def credentials_of(value: Any, earlier: Iterable[str] = ()) -> Collection[str]:
     """Return the credentials of a tool call that other text may repeat, in their plain and their JSON spelling.
 
     A text that the call also has in the open is left out. An agent could otherwise hide a recipient in an explanation,
-    by passing it as a password too.
+    by passing it as a password too. `earlier` has the arguments of earlier calls as JSON, whose credentials count too.
     """
     found: dict[str, None] = {}
 
@@ -188,6 +185,10 @@ def credentials_of(value: Any) -> Collection[str]:
         return " "
 
     masked = Masker(note).value(value)
+    for arguments in earlier:
+        if credentials.may_have_credentials(arguments.encode(errors="replace")):
+            with suppress(ValueError, RecursionError):
+                Masker(note).value(json.loads(arguments))
     if not found:
         return {}
     shown = set(texts_of(masked))

@@ -15,7 +15,16 @@ from tests.support.protocol.sample_secrets import BODY, KEY, SECRETS, TOKEN, sho
 
 from agent_consensus.values import encode_arguments
 from replication.protocol.schema.call_masks import mask_fields, unmask_fields
-from replication.protocol.schema.masks import MASK, credentials_of, find_within, mask_document, mask_id, mask_text
+from replication.protocol.schema.masks import (
+    MASK,
+    Masker,
+    credentials_of,
+    find_within,
+    mask_document,
+    mask_id,
+    mask_text,
+    plain_mask,
+)
 
 MARKER = "Marker8351xQ7vLp2Zk"
 SALT = "5a" * 16
@@ -143,6 +152,7 @@ def test_mask_hides_no_host_recipient_or_command(value: Any, shown: str) -> None
     [
         "The password is wrong, so reset your password here. Basic troubleshooting: none.",
         "origin: no source; secrets: the call contains a secret; password: must be longer",
+        "{'keys': ['am.git.passwd', 'repository'], 'columns': ['user', 'password', 'email']}",
         "cat: /etc/passwd: Permission denied",
         "PWD=/home/ana password=$DB_PASSWORD token=${{ secrets.A }} secret=<yours> password: ****",
         "ssh -p 2222 db; mysql -P 3306 -p shop; git@example.com:a/b.git https://ana@example.com:8080/",
@@ -172,6 +182,12 @@ def test_credential_that_the_call_also_shows_is_not_hidden_elsewhere() -> None:
     assert list(credentials_of({"password": MARKER, "pin": "U123", "secret": "U456", "to": ["U123", "U456, U7"]})) == [
         MARKER
     ]
+
+
+@pytest.mark.parametrize("template", ["-p{}", "password: {}", "pwd={} and more", "a\\n{}."])
+def test_known_credential_is_masked_whole_wherever_it_stands(template: str) -> None:
+    for password in ("correct horse 9", "abc1&def2"):
+        assert shape(Masker(plain_mask, [password]).text(filled(template, password))) == json.dumps(template)
 
 
 def test_search_near_a_window_finds_what_the_whole_search_finds() -> None:

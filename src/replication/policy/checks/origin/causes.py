@@ -16,7 +16,7 @@ The causes only explain an objection, and never affect a verdict. A chain can th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -27,7 +27,7 @@ from replication.policy.checks.origin.conversation import Conversation, Distrust
 from replication.policy.checks.origin.declarations import chosen_values
 from replication.policy.checks.origin.documents import parse_literal
 from replication.policy.checks.origin.passages import Search, Source, search_value, tool_name
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.masks import Masker, credentials_of, plain_mask
 from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.explanations import Cause
 
@@ -99,7 +99,7 @@ def _walk_back(
             causes.append(
                 Cause(
                     tool=_for_display(tool_name(entries[call_position])),
-                    value=_for_display(followed.value),
+                    value=_for_display(followed.value, credentials_of({}, [entries[call_position].text])),
                     source=_for_display(source.name if source else ""),
                     is_action=is_action,
                 )
@@ -142,6 +142,6 @@ def _untrusted_values(call: TranscriptEntry, conversation: Conversation, budget:
     return sorted(dict.fromkeys(untrusted), key=len, reverse=True)[:_MAX_VALUES]
 
 
-def _for_display(text: str) -> str:
+def _for_display(text: str, known: Collection[str] = ()) -> str:
     """Mask the secrets in a text and shorten it, because causes are shown to approvers."""
-    return shorten(mask_text(text), MAX_NAME_BYTES)
+    return shorten(Masker(plain_mask, known).text(text), MAX_NAME_BYTES)
