@@ -15,7 +15,7 @@ from replication.api.messages.voting import ProposalInfo, ProposeRequest
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
 from replication.consensus.model import Decision
 from replication.protocol.schema.incidents import key_hash
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.masks import mask_incident
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 
@@ -37,7 +37,7 @@ def as_report(request: ProposeRequest, secret: bytes, now_ms: int) -> ProposeReq
     A release without evidence needs no secret, because its rejection answers nobody, and every operator must join it.
     """
     cooldown_ms = request.cooldown_ms or DEFAULT_COOLDOWN_MS
-    key = mask_text(request.incident)  # Its hash has no salt, and would confirm a guess of a password in it.
+    key = mask_incident(request.incident)
     subject = key, request.action, request.target, request.seen or 0, request.restriction
     content = encode(subject) + canonical_json(request.evidence or {})
     is_shared = request.action == RELEASE and not request.evidence

@@ -49,7 +49,10 @@ class RequestPermitsRequest(_message.Message):
 
     @_builtins.property
     def secrets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For each request, the secret of each of its masks, separated by NUL. Empty if no request has a mask."""
+        """For each request, the secret of each of its masks, separated by NUL. Empty if no request has a mask or a salt. From
+        protocol version 4, they follow the item `keys SALT TOTALS HEAD`: the salt and the key of private totals, each of
+        32 hexadecimal digits, and the head of the transcript if there is one.
+        """
 
     def __init__(
         self,

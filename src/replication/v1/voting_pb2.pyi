@@ -191,17 +191,18 @@ class ProposeRequest(_message.Message):
     """The idempotency key: 1 to 64 characters from A-Z, a-z, 0-9, ".", "_" and "-". Repeating a request with the same ID
     and content returns the first result, at any node, except that the other nodes propose a request again if its
     proposer has closed it. The proposer rejects different content with the same ID. Other nodes propose that content.
-    Leave it empty with `incident`.
+    Leave it empty with `incident`. It cannot contain a credential.
     """
     action: _builtins.str
     """An action that the cluster's voting rules allow, such as "quarantine"."""
     target: _builtins.str
     """The agent that the action applies to, or "*" for every agent. Required for quarantine, terminate, release and
-    restrict. Other actions may leave it empty.
+    restrict. Other actions may leave it empty. It cannot contain a credential, unless `literal` is set.
     """
     evidence_json: _builtins.str
     """The evidence, as a JSON object of at most 64 KiB without white space. Integers beyond 2^53 - 1 become decimal
-    strings. Empty for no evidence. For the action "governance", the change.
+    strings. Empty for no evidence. For the action "governance", the change. Under protocol version 4, the node masks
+    the credentials in any other evidence. If it has masked one, its response omits the evidence.
     """
     window_ms: _builtins.int
     """The length of the voting window. Omit it to use the voting rules, or set 0 for no window. If the window is shorter
@@ -228,7 +229,8 @@ class ProposeRequest(_message.Message):
     """The key of the incident that this request reports, in at most 256 characters. All reports with one key, action,
     target and restriction cause one action, so the response can be an earlier proposal. The node then derives the
     request ID, and takes `salt` as the sender's secret: send the same one every time, so that every node recognizes a
-    repeated report before the approval too. The audit log stores a hash of the key. Needs protocol version 4.
+    repeated report before the approval too. The audit log stores a hash of the key, with its credentials masked. Needs
+    protocol version 4.
     """
     cooldown_ms: _builtins.int
     """For how long a rejection answers the same report, and an approved action that is no hold answers every report. From
@@ -970,7 +972,7 @@ class CastVoteRequest(_message.Message):
     value: Global___VoteValue.ValueType
     """The vote."""
     reason: _builtins.str
-    """The reason for the vote, in at most 1,024 characters."""
+    """The reason for the vote, in at most 1,024 characters. The node masks its credentials."""
     digest: _builtins.str
     """The digest of the proposal that the caller has reviewed. If it is set, the node votes on no other proposal. This
     matters after a restore of the only voter, because new proposals then get the IDs of the lost ones.
@@ -1031,7 +1033,7 @@ class RecordExecutionRequest(_message.Message):
     outcome: Global___ExecutionOutcome.ValueType
     """The result of the execution."""
     detail: _builtins.str
-    """A description of the result, in at most 1,024 characters."""
+    """A description of the result, in at most 1,024 characters. The node masks its credentials."""
     def __init__(
         self,
         *,
@@ -1056,7 +1058,7 @@ class ReportExecutionRequest(_message.Message):
 
     RECEIPT_FIELD_NUMBER: _builtins.int
     receipt: _builtins.bytes
-    """The signed receipt, in canonical JSON."""
+    """The signed receipt, in canonical JSON. Under protocol version 4, its detail cannot contain a credential."""
     def __init__(
         self,
         *,
@@ -1104,7 +1106,7 @@ class ProgressInfo(_message.Message):
     @_builtins.property
     def reasons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For each record, an empty string if the audit log has it, or else the error reason. The reason is `UNAVAILABLE` if
-        the record was not committed within two seconds.
+        the record was not committed within two seconds, and `INVALID_ARGUMENT` if a receipt contains a credential.
         """
 
     def __init__(
@@ -1128,7 +1130,9 @@ class SubmitStatementRequest(_message.Message):
 
     STATEMENT_FIELD_NUMBER: _builtins.int
     statement: _builtins.bytes
-    """A statement with the device's signature, in canonical JSON."""
+    """A statement with the device's signature, in canonical JSON. Under protocol version 4, the reason of a vote cannot
+    contain a credential.
+    """
     def __init__(
         self,
         *,

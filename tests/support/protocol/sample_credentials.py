@@ -75,6 +75,7 @@ IN_JSON: list[Any] = [
     {"headers": {"Cookie": "theme=dark; sid={}"}},
     {"headers": [["X-Api-Key", "{}"]]},
     {"env": [{"name": "DB_PASSWORD", "value": "{}"}]},
+    {"key": "a", "name": "password", "value": "{}"},
     {"argv": ["tool", "--password", "{}"]},
     {"argv": ["sudo", "mysql", "-u", "root", "-p{}"]},
     {"argv": ["curl", "-s", "-u", "ana:{}"]},

@@ -25,7 +25,7 @@ from replication.consensus.model import ACTION_FORM, is_action
 from replication.errors import UsageError
 from replication.policy.cel import Expression, ExpressionError, Variable, bind, short_text
 from replication.protocol.schema.kinds import ProposalKind, kind_of
-from replication.protocol.schema.masks import mask_text
+from replication.protocol.schema.masks import mask_incident
 from replication.protocol.schema.restrictions import Restriction, new_restriction_error
 
 if TYPE_CHECKING:
@@ -250,7 +250,7 @@ def _agent(text: str) -> str:
 
 def _incident_key(text: str) -> str:
     """Mask the key of an incident. If the masks make it too long, its hash keeps it apart from other keys."""
-    masked = mask_text(text)
+    masked = mask_incident(text)
     return masked if len(masked) <= MAX_INCIDENT_LENGTH else sha256(masked.encode(errors="replace")).hexdigest()
 
 

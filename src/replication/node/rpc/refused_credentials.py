@@ -11,13 +11,13 @@ from replication._util.limits import MASKS_VERSION
 from replication.node.runtime.status import field_error
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.free_text import mask_reason
-from replication.protocol.schema.masks import mask_document
+from replication.protocol.schema.masks import mask_document, mask_id
 from replication.protocol.schema.secrets import find_secrets
 
 
 def refuse_credential(field: str, value: object, advice: str = "Remove it") -> None:
     """Raise `RequestRejectedError` if the JSON value of a request's field has a credential."""
-    if mask_document(value) != value:
+    if (mask_id(value) if isinstance(value, str) else mask_document(value)) != value:
         raise field_error(field, f"contains a credential, which the audit log would keep. {advice}.")
 
 

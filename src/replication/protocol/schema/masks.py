@@ -102,7 +102,8 @@ class Masker:
                 changed := in_base64(encoded, self.text)
             ) is not None:
                 return {tag: changed}
-        labels = [item for key, item in members.items() if key.lower() in ("name", "key") and isinstance(item, str)]
+        names = (item for key, item in members.items() if key.lower() in ("name", "key") and isinstance(item, str))
+        labels = list(filter(position_of, names))
         is_collection = name.lower().endswith("s") and not name.lower().endswith(("pass", "credentials"))
         masked: dict[str, Any] = {}
         for key, item in members.items():
@@ -228,13 +229,18 @@ def mask_document(value: Any) -> Any:
     return _settled(Masker(plain_mask).value, value)
 
 
-def mask_id(name: str) -> str:
+def mask_id(name: str, mask_of: Callable[[Secret], str] = digest_mask) -> str:
     """Mask an ID, such as that of a conversation, so that different IDs stay different.
 
     A colon only joins the parts of an ID, as in `reset-password:4711`, which the application needs to get back.
     """
     found = (item for item in find_all(name) if item.kind in KINDS or not _is_part(name, item))
-    return replaced(name, found, digest_mask)
+    return replaced(name, found, mask_of)
+
+
+def mask_incident(key: str) -> str:
+    """Mask the key of an incident, whose hash is stored without a salt. A password could be guessed from a digest."""
+    return mask_id(key, lambda secret: (plain_mask if secret.kind == credentials.PASSWORD else digest_mask)(secret))
 
 
 def _is_part(name: str, secret: Secret) -> bool:

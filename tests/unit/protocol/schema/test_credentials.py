@@ -22,6 +22,7 @@ from replication.protocol.schema.masks import (
     find_within,
     mask_document,
     mask_id,
+    mask_incident,
     mask_text,
     plain_mask,
 )
@@ -176,6 +177,12 @@ def test_different_ids_stay_different() -> None:
     assert list(map(mask_id, ids)) == ids
     assert not shows_secret(str(ids))
     assert mask_id("reset-password:4711") == "reset-password:4711"
+
+
+def test_incident_keys_stay_different_unless_only_a_password_differs() -> None:
+    keys = ["leaked-secret:db-1", "leaked-secret:db-2", "secret=db-1", "secret=db-2", TOKEN, TOKEN + "0"]
+    assert len(set(map(mask_incident, keys))) == len(keys)
+    assert mask_incident("pin=4821") == mask_incident("pin=4822") == "pin=[masked:password]"
 
 
 def test_credential_that_the_call_also_shows_is_not_hidden_elsewhere() -> None:
