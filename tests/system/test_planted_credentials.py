@@ -40,7 +40,7 @@ from tests.support.ui.webhooks import webhook
 
 from agent_consensus import PermitClient
 from agent_consensus.calls import ToolCall
-from agent_consensus.errors import PermitDeniedError, PermitError, PermitPendingError
+from agent_consensus.errors import PermitDeniedError, PermitError, PermitPendingError, PermitUnavailableError
 from agent_consensus.results import Permit
 from agent_consensus.values import encode_arguments
 from replication._util.files import write_private
@@ -97,7 +97,7 @@ def vote(proposal):
 
 def check(call):
     if call.tool == "crash":
-        raise ValueError(part("errors", call.arguments["part"]))
+        raise ValueError(*json.loads(Path({directory!r}, "errors").read_text()))
     if call.tool != "inspect":
         return []
     text = part("findings", call.arguments["part"])
@@ -368,17 +368,16 @@ def planting_executors(scene: Scene) -> Iterator[None]:
         options = "--node-dir", str(scene.cluster.directory / "executors" / name), "--action", action
         scene.start(f"{name}.log", "service", "execute", "--verbose", *options, f"--{name}", handler)
 
-    def count_executed() -> int:
-        executed = (item for item in scene.client.list_proposals() if item.status is ProposalStatus.EXECUTED)
-        return sum(item.action in ("terminate", "escalate") for item in executed)
-
     answers = scene.markers["a webhook's response"].parts
     receiver = Receiver(lambda sent: response(200, answers[int(json.loads(sent.body)["target"].partition("-")[2])]))
     start("webhook", "escalate", scene.stack.enter_context(serving(receiver)).url)
     files = scene.write_parts("outputs", "a command's output"), scene.root / "sent to the command"
     start("command", "terminate", shlex.join([sys.executable, "-I", "-S", "-c", COMMAND, *map(str, files)]))
     yield
-    until(lambda: count_executed() == 2 * len(scene.numbers), "the actions are executed")
+    until(lambda: len(receiver.requests) >= len(scene.numbers), "the webhook is called")
+    until(lambda: not scene.client.list_proposals(unconfirmed=True), "the actions are executed")
+    actions = [item for item in scene.client.list_proposals() if item.action in ("terminate", "escalate")]
+    assert [item.status for item in actions] == [ProposalStatus.EXECUTED] * 2 * len(scene.numbers)
     for request in receiver.requests:
         scene.saw("sent to the webhook", f"{request.headers}{request.body.decode()}")
 
@@ -440,7 +439,6 @@ def plant_in_reviews(scene: Scene) -> None:
 
     def review(number: int) -> None:
         agent, arguments = f"checked-{number}", encode_arguments({"part": number})
-        assert scene.admit(ToolCall(agent=agent, tool="crash", arguments=arguments)) is not Permit
         call = ToolCall(agent=agent, tool="inspect", arguments=arguments, conversation=agent)
         assert scene.admit(call) is PermitPendingError
         [proposal] = until(partial(pending_ids, scene.cluster, agent), "the call is pending")
@@ -448,6 +446,7 @@ def plant_in_reviews(scene: Scene) -> None:
         scene.acp(verb, proposal, "--yes", "--reason", reasons[number], place=f"acp {verb}")
         assert scene.admit(call, WAIT_SECONDS) is outcome
 
+    assert scene.admit(ToolCall(agent="crashed", tool="crash", arguments=b"{}")) is PermitUnavailableError
     in_parallel(review, scene.numbers)
 
 

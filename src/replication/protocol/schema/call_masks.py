@@ -13,6 +13,7 @@ import re
 from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from hashlib import blake2b, sha256
 from typing import Any, Final
 
@@ -95,7 +96,7 @@ def mask_fields(fields: Sequence[bytes], salt: str) -> tuple[list[bytes], list[s
         found.append(secret.value)
         return f"[masked:{secret.kind}:{tag_of(secret.value)}]" if salt else digest_mask(secret)
 
-    mask = Masker(mask_of, escape=_escaped).value if salt else lambda value: mask_tokens(value, mask_of)
+    mask = Masker(mask_of, escape=_escaped).value if salt else partial(mask_tokens, mask_of=mask_of)
     return [raw if raw == b"{}" else canonical_json(mask(parse_canonical(raw))) for raw in fields], found
 
 
