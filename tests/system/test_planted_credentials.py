@@ -368,16 +368,17 @@ def planting_executors(scene: Scene) -> Iterator[None]:
         options = "--node-dir", str(scene.cluster.directory / "executors" / name), "--action", action
         scene.start(f"{name}.log", "service", "execute", "--verbose", *options, f"--{name}", handler)
 
+    def count_executed() -> int:
+        executed = (item for item in scene.client.list_proposals() if item.status is ProposalStatus.EXECUTED)
+        return sum(item.action in ("terminate", "escalate") for item in executed)
+
     answers = scene.markers["a webhook's response"].parts
     receiver = Receiver(lambda sent: response(200, answers[int(json.loads(sent.body)["target"].partition("-")[2])]))
     start("webhook", "escalate", scene.stack.enter_context(serving(receiver)).url)
     files = scene.write_parts("outputs", "a command's output"), scene.root / "sent to the command"
     start("command", "terminate", shlex.join([sys.executable, "-I", "-S", "-c", COMMAND, *map(str, files)]))
     yield
-    until(lambda: len(receiver.requests) >= len(scene.numbers), "the webhook is called")
-    until(lambda: not scene.client.list_proposals(unconfirmed=True), "the actions are executed")
-    actions = [item for item in scene.client.list_proposals() if item.action in ("terminate", "escalate")]
-    assert [item.status for item in actions] == [ProposalStatus.EXECUTED] * 2 * len(scene.numbers)
+    until(lambda: count_executed() == 2 * len(scene.numbers), "the actions are executed")
     for request in receiver.requests:
         scene.saw("sent to the webhook", f"{request.headers}{request.body.decode()}")
 
