@@ -61,6 +61,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         transcript: The conversation that led to the call, or None if it is unknown. Voters judge it, but it is not
             part of the call's identity, because a retry has a longer transcript.
         can_confirm: Whether the caller is an application, which can ask its user. Otherwise approvers decide.
+        shown_context: If `context` has credentials, its form without them, which identifies the call in its place. An
+            application can then resume the call with the masked context of its `PendingCall`.
     """
 
     agent: str
@@ -75,6 +77,7 @@ class ToolCall(Struct, frozen=True, kw_only=True):
     step: str = ""
     transcript: Transcript | None = None
     can_confirm: bool = False
+    shown_context: bytes = b""
 
     @property
     def is_resumable(self) -> bool:
@@ -86,7 +89,8 @@ class ToolCall(Struct, frozen=True, kw_only=True):
         """A digest that is the same for all retries of this call, within one enforcement point."""
         names = (self.agent, self.tool, self.conversation, self.idempotency_key, self.identity)
         encoded_names = [name.encode(errors="surrogatepass") for name in names]
-        fields = encoded_names, self.fixed_parts, self.context, self.request, None if self.identity else self.arguments
+        context = self.shown_context or self.context
+        fields = encoded_names, self.fixed_parts, context, self.request, None if self.identity else self.arguments
         return sha256(json.encode(fields)).hexdigest()
 
 

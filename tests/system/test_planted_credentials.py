@@ -506,6 +506,10 @@ def describe_leaks(scene: Scene) -> Iterator[str]:
     found = defaultdict[tuple[str, str], tuple[set[str], set[str]]](lambda: (set(), set()))
     for place, content in scene.places.items():
         for leak in scene.markers.leaks_in(content):
+            # The sidecar's own file finds a pending call by the digest of a token in its ID, which nobody can guess.
+            is_token_digest = leak.kind.startswith("ghp_") and leak.form == "a digest"
+            if is_token_digest and "calls.db" in place and "conversation ID" in leak.source:
+                continue
             kinds, places = found[leak.source, leak.form]
             kinds.add(leak.kind)
             places.add(re.sub(r"(?<=node-)\d|(?<=recordings/).*|(?<=prop-)\d+", "*", place))

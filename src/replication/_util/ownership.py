@@ -38,8 +38,15 @@ def is_trusted_owner(uid: int) -> bool:
 
 
 def is_container_mount(status: os.stat_result) -> bool:
-    """Return whether a file is on a volume or a bind mount of a container, whatever its image."""
-    return status.st_dev != Path("/").stat().st_dev and (is_container() or any(map(os.path.exists, _CONTAINER_MARKS)))
+    """Return whether a file is on a volume or a bind mount of a container, and only the host's users can change it.
+
+    Every user of a container can write to its temporary directories. In any image but ours, a user whom the container
+    knows may be one of its own.
+    """
+    if status.st_dev in (os.stat(path).st_dev for path in ("/", "/tmp", "/dev/shm") if os.path.exists(path)):  # noqa: PTH110, PTH116, S108
+        return False
+    is_outsider = status.st_uid == 0 or not _is_known(pwd.getpwuid, status.st_uid)
+    return is_container() or (is_outsider and any(map(os.path.exists, _CONTAINER_MARKS)))
 
 
 def is_shared(directory: Path, status: os.stat_result, user: tuple[int, int] | None = None) -> bool:

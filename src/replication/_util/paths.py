@@ -178,9 +178,12 @@ def _read_link(place: Place) -> str:
     if own_process and os.path.samestat(link, own_process):  # In a container, it can seem to belong to another user.
         return ""
     directory = Path(place.path).parent
-    if _is_foreign(place.path, link) or (link.st_nlink > 1 and _is_open_to_others(directory, parent)):
+    # An ordinary user also follows the links of a directory's owner, as Linux does, and its own in a group's directory.
+    if os.geteuid() != 0 and link.st_uid in (os.geteuid(), parent.st_uid) and not parent.st_mode & stat.S_IWOTH:
+        pass
+    elif _is_foreign(place.path, link) or (link.st_nlink > 1 and _is_open_to_others(directory, parent)):
         raise _refusal(f"{place.path} is a link that uid {link.st_uid} owns")
-    if problem := _control(directory, parent):
+    elif problem := _control(directory, parent):
         raise _refusal(f"{place.path} is a link in a directory that {problem}")
     return "" if own_process and link.st_dev == own_process.st_dev else os.readlink(place.name, dir_fd=place.directory)
 
@@ -213,6 +216,8 @@ def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_wri
         return
     parent = os.lstat(".", dir_fd=place.directory)
     if is_regular and is_foreign and status.st_uid == parent.st_uid:  # A user's own file is all that it can expose.
+        return
+    if is_regular and status.st_uid == os.geteuid() != 0 and not is_written:  # An ordinary user reads its own file.
         return
     if names > 1:
         problem = "is a hard link"

@@ -51,6 +51,6 @@ def judgment_of(evaluation: Evaluation) -> Judgment:
 
 def manual_evaluation(request: PermitRequest) -> Evaluation:
     """Return the evaluation of a tool call by a voter whose policy is manual."""
-    if is_opaque(bytes(request.arguments)):
+    if is_opaque(bytes(request.restored["arguments"])):
         return Evaluation(Answer.INVALID, "an argument is opaque, so no approver could inspect it")
     return Evaluation(Answer.REVIEW, "the voter has no policy for tool calls")

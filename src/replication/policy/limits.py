@@ -93,16 +93,20 @@ class Limits:
         charges = []
         for limit in covering:
             charge, per_value = limit.charge(values)
-            if per_value.is_guessable:
-                charge = self._renamed(charge, request.keys.totals, totals)
+            if per_value.is_guessable or charge.per in self._names:
+                charge = self._renamed(charge, request.keys.totals if per_value.is_guessable else "", totals)
             self._values[charge.per] = per_value.shown
             charges.append((limit, charge))
         return charges
 
     def _renamed(self, charge: Charge, key: str, totals: Totals) -> Charge:
-        """Name a password's total by a sidecar's key. If another sidecar has started a total for it, join that one."""
-        own = keyed_digest(key, charge.per)
-        candidates = (structs.replace(charge, per=name) for name in (own, self._names.get(charge.per, own)))
+        """Name a password's total by a sidecar's key. If the value has a total under another name, join that one.
+
+        The other name comes from another sidecar, or from a call in which the same value is no password.
+        """
+        own = keyed_digest(key, charge.per) if key else charge.per
+        names = own, self._names.get(charge.per, own), charge.per if totals.used(charge.key) else own
+        candidates = (structs.replace(charge, per=name) for name in names)
         chosen = max(candidates, key=lambda item: (totals.used(item.key), item.per))
         self._names[charge.per] = chosen.per
         return chosen

@@ -17,6 +17,7 @@ from msgspec import Struct, json
 from agent_consensus.formats.names import EVERY_TARGET
 from agent_consensus.pending import PendingCall
 from replication._util.codec import encode
+from replication._util.limits import MAX_TEXT
 from replication._util.times import clock_offset, host_time_ms
 from replication.api import convert
 from replication.api.messages.tool_calls.grants import ProposeGrantRequest
@@ -154,8 +155,9 @@ class InProcessNode:
 
     async def _decide(self, digest: str, value: Literal["approve", "reject"], reason: str) -> None:
         """Cast the approvers' votes on an open proposal, and wait for the decision."""
+        signed = mask_reason(reason) if len(reason) <= MAX_TEXT else reason  # The node refuses a longer one.
         for name, key in self._devices.items():
-            approval = Approval(self.genesis.cluster, name, digest, value, mask_reason(reason), host_time_ms())
+            approval = Approval(self.genesis.cluster, name, digest, value, signed, host_time_ms())
             await self.call(SubmitStatementRequest(encode(DeviceSigned.by(key, approval))))
             if not self._needs_approvers(digest):
                 break

@@ -14,7 +14,9 @@ from typing import NoReturn
 
 import pytest
 
+from replication.admin.executor.command import parse_command
 from replication.cli.common.main import ExitCode
+from replication.errors import ReplicationError
 
 pytestmark = [pytest.mark.external, pytest.mark.slow]
 
@@ -79,6 +81,24 @@ def test_root_copies_no_code_that_another_user_can_change(base: Path, name: str,
 def test_command_of_root_refuses_the_voter_of_another_user(base: Path, command: str) -> None:
     os.chown(base / "policy" / "voter.py", OTHER, OTHER)
     assert_refused(base, acp(base, f"{command} --policy policy/voter.py"), base / "policy" / "voter.py")
+
+
+def test_root_refuses_the_voter_of_another_user_in_the_shared_memory_of_a_container(base: Path) -> None:
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
+        voter = Path(name) / "voter.py"
+        voter.write_text(f"open('{base}/ran', 'w').close()\n{VOTER}")
+        os.chown(voter, 4711, 4711)
+        assert_refused(base, acp(base, f"policy test {voter}", ACP_CONTAINER="1"), voter)
+
+
+def test_executor_of_root_refuses_the_program_of_another_user(base: Path) -> None:
+    program = base / "stop.sh"
+    program.write_text("#!/bin/sh\n")
+    program.chmod(0o755)
+    assert parse_command(str(program))
+    os.chown(program, OTHER, OTHER)
+    with pytest.raises(ReplicationError, match="another user can change it"):
+        parse_command(str(program))
 
 
 def test_root_runs_its_own_code_and_that_of_the_caller_of_sudo(base: Path) -> None:

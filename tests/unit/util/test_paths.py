@@ -249,6 +249,23 @@ def test_link_is_followed_only_if_root_or_the_caller_of_sudo_controls_it(
         assert paths.read_bytes(link) == b"secret"
 
 
+def test_ordinary_user_follows_own_links_and_those_of_a_directory_owner(
+    root: None, secret: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    user = 4711
+    for name, mode, directory_owner, link_owner in (("group", 0o775, user, user), ("deploy", 0o755, OTHER, OTHER)):
+        (directory := tmp_path / name).mkdir()
+        directory.chmod(mode)
+        (directory / "link").symlink_to(secret)
+        os.lchown(directory / "link", link_owner, OTHER)
+        os.chown(directory, directory_owner, OTHER)
+        with pytest.raises(paths.UnsafePathError):
+            paths.read_bytes(directory / "link")
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "geteuid", lambda: user)
+            assert paths.read_bytes(directory / "link") == secret.read_bytes()
+
+
 def test_hard_link_to_own_link_in_sticky_directory_is_refused(secret: Path, tmp_path: Path) -> None:
     secret.with_name("link").symlink_to(secret)
     os.link(secret.with_name("link"), tmp_path / "copy", follow_symlinks=False)

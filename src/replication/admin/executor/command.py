@@ -32,6 +32,8 @@ from replication.admin.executor.actions import ActionHandler, ActionRequest, Act
 from replication.admin.executor.keeper import CommandEnded, CommandStarted, StartCommand, StopCommand
 from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import OperatorError, UsageError
+from replication.policy.errors import PolicyError
+from replication.policy.root_code import require_trusted
 
 EX_TEMPFAIL: Final = 75
 
@@ -63,6 +65,10 @@ def parse_command(text: str) -> list[str]:
 def _program_problem(program: str) -> str:
     if (path := shutil.which(program)) is None:
         return "the program does not exist or is not executable"
+    try:
+        require_trusted(Path(path))
+    except PolicyError:
+        return "another user can change it, so root does not run it. Run the executor as that user"
     with suppress(OSError), Path(path).open("rb") as file:  # A binary can be executable without being readable.
         head = file.read(256)
         if not (line := re.match(rb"#![ \t]*([^ \t\n]+).*", head)):

@@ -31,6 +31,7 @@ from replication.enforcer.permits.redemption import newest_hold_height
 from replication.enforcer.permits.refusals import call_error, require_running
 from replication.enforcer.permits.transport import PermitTransport
 from replication.errors import CanonicalJSONError, InvalidToolCallError, PermitUnavailableError, ReplicationError
+from replication.protocol.schema.call_masks import keyed_digest
 from replication.protocol.schema.tool_calls.call_details import conversation_id
 from replication.protocol.schema.tool_calls.commands import Claim, VerdictCode
 from replication.protocol.schema.tool_calls.permits import (
@@ -189,7 +190,7 @@ class PermitRequester:
                 previous,
                 "" if transcript is None else transcript.head,
                 Raw(call.request),
-                conversation_id(call.conversation),
+                self._conversation_id(call.conversation),
                 self._claim(call),
                 withdrawal_hash(review_key),
                 confirmed_by,
@@ -207,6 +208,10 @@ class PermitRequester:
             raise call_error(PermitUnavailableError, call, error) from error
         collector = VerdictCollector(request, voters, newest_hold_height(status), transcript, review_key)
         return CallEvaluation(call, collector, withdrawal_key)
+
+    def _conversation_id(self, name: str) -> str:
+        """Return the ID for voters. The mask of a credential in a name has a digest, which must not reach the log."""
+        return keyed_digest(self.mask_key, name) if "[masked:" in name else conversation_id(name)
 
     def _claim(self, call: ToolCall) -> Claim | None:
         """Return the claim that a replica sends with the request of a step.

@@ -31,54 +31,70 @@ MAX_LENGTH: Final = 8192
 
 MAX_NAME_LENGTH: Final = 48
 
-_SUFFIX: Final = r"(?:[_.-]?(?:base|code|confirm(?:ation)?|data|hash|new|old|string|value|\d))?s?"
+WRAPPERS: Final = ("value", "old", "new", "current", "plain", "text")
+"""The keys below a name such as `password` that still hold the credential."""
+
+_SUFFIX: Final = (
+    r"(?:[_.-]?(?:again|base|code|confirm(?:ation)?|data|dev|hash|live|new|old|prod(?:uction)?|repeat|staging|string"
+    r"|test|value|\d))?s?"
+)
 _NAME_HINT: Final = "|".join(
     f"{stem}(?:word|wd|d|phrase|code|nature|orization)?{_SUFFIX}(?![a-z])"
     for stem in ("pass", "pw", "pin", "otp", "cv[cv]", "secret", "key", "token", "credential", "auth", "cookie", "sig")
 )
 """What every name contains. The search is fast only if each alternative starts with a letter, and not with a group."""
 
-_URL_HINT: Final = r"://(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
+_SLASHES: Final = r":\\?/\\?/"
+_URL_HINT: Final = _SLASHES + r"(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
 _WORD_START: Final = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z]))|(?<=\\[nrt]))"
-_NAME: Final = rf"""(?=[acekmoprst])
-    (?: (?P<{PASSWORD}> pass[_-]?(?:word|wd|phrase|code) | (?:ssh|require|store|key)pass
+_NAME: Final = rf"""(?=[abcdefikmnoprst])
+    (?: (?P<harmless> {_WORD_START} (?:page|next|to|from|in(?:put)?|out(?:put)?|buy|sell)[_-]?token | boarding[_-]?pass
+                    | prior[_-]?authorization | (?<=--)(?:no|ask|prompt)-[a-z-]{{1,24}}+ | (?<=---[ ])PASS )
+      | (?P<{PASSWORD}> pass[_-]?(?:word|wd|phrase|code) | (?:admin|db|key|require|root|ssh|store)pass
                       | {_WORD_START} (?:pass|pwd|pw|pin|t?otp|cv[cv]) )
-      | (?P<{CREDENTIAL}> (?:access|account|api|app|application|auth|client|encryption|master|private|secret|session
-                            |signing|subscription) [ _.-]? key
+      | (?P<{CREDENTIAL}> (?:access|account|api|app|application|auth|client|encryption|master|private|secret
+                            |session|signing|subscription) [ _.-]? key
                         | (?:access|api|auth|private|refresh|security|session) [ _.-]? token | secret )
-      | (?P<{DOUBTFUL}> (?<!page)(?<!page_)(?<!next)(?<!next_)token | credential | authorization | cookie
-                      | {_WORD_START}auth | (?<=[?&])(?:key|sig|signature) | (?<=amz-)signature ) )
+      | (?P<{DOUBTFUL}> token | credential | authorization | cookie
+                      | {_WORD_START}auth | (?<=[?&])(?:key|sig|signature)
+                      | (?:(?<=amz-)|(?<=,[ ])(?=signature=))signature ) )
     {_SUFFIX}"""
 """The end of a name under which a credential stands, as in `DB_PASSWORD`, `x-api-key` or `clientSecret`."""
 
 _QUOTE: Final = r"""(?:\\{0,7}+["'])"""
 """A quote, which is escaped if the text is itself quoted, as JSON often is."""
 
+_INNER_AMPERSAND: Final = r"""&{1,3}+ (?=[^\s\0"'`;=/\\<>|]{1,64}+(?:["';\n\\]|\Z))
+    (?!\$?(?-i:[a-z][a-z0-9._-]*+|[A-Z_]++|[A-Z][a-z]++(?:-[A-Z][a-z]++)?)(?:["';\n\\&]|\Z))"""
+"""An ampersand inside a random password: the rest of the value is one word, which no command resembles."""
+
 _WORD: Final = atomic_repeat(
     r"""[^\s\0"'`;&|<>(){}\[\],\\$%?] | [(){}\[\],](?=[\w!\#*+@^~-])(?![a-z_]{1,40}+=[^=])"""
-    r"""| \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26) | \?(?![\w-]{1,40}=)"""
+    r"""| \\(?![nrt"'\\\s]) | \$(?![({]) | %(?!26) | \?(?![\w-]{1,40}=) | """ + _INNER_AMPERSAND
 )
 _QUOTED: Final = atomic_repeat(r"(?!(?P=quote)) (?:\\[^\n\0]|[^\n\0])")
 _CODE: Final = r"[a-z_][\w.]{0,80}+ [(\[] [^\n)\]]{0,80}+ [)\]] (?![a-z0-9])"
 _VALUE: Final = rf"""
-    (?: (?P<quote>{_QUOTE}) (?P<quoted>{_QUOTED}) (?P=quote)
+    (?: [bru]? (?P<quote>{_QUOTE}) (?P<quoted>{_QUOTED}) (?P=quote)
       | (?<==) \{{ (?P<braced>[^\n\0{{}}"':]++) \}} (?=;)
       | {_QUOTE}?+ (?![{{\[=:]|{_CODE}) (?P<word>{_WORD}) )"""
 
 _NAME_WITH_SEPARATOR: Final = rf"""(?P<name>{_NAME})
-    (?: {_QUOTE}? \]? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
-      | > (?=[^<>\n]{{1,200}}+</)
+    (?: :[ ] (?: str[ ]=[ ] | [|>]-?(?:\n|\\n)[ ]++ )
+      | {_QUOTE}? (?:\]|%5D)? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
+      | (?:[ ][\w:]++=[^<>\n]{{1,200}}+)? > (?: <!\[CDATA\[ | (?=[^<>\n]{{1,200}}+</) )
       | {_QUOTE}? (?:[,\s]|\\n){{1,40}}+ {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
       | [ ] (?:is|was) :? [ ] (?={_QUOTE}?[^\s\d]{{0,40}}+\d)
       | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
 _IS_NO_NAME: Final = r"""\w[/:]\w*+:\Z | ://[^/?\#;,"'\\]*+\Z | \A\w++=\w*+:\Z"""
 """A word that ends like a name with its separator, but is a path, a host or a value, as in `/etc/passwd: denied`."""
 
-_IS_SENTENCE: Final = r":[ ] (?-i:[A-Za-z][a-z]{0,7}) [ ][a-z]"
+_IS_SENTENCE: Final = r":[ ] (?-i:[A-Za-z](?:[a-z]{0,7}|[a-z]{0,16}(?:tion|ed|ing))) [ ][a-z]"
 """What follows a name in a message, such as `secrets: the call has one` or `password: must be longer`."""
 
+_FLAT_JSON: Final = rf"[\[{{] \s*+ {_QUOTE} [^\[\]{{}}]*+"
 _KEY_LINES: Final = atomic_repeat(r"(?:\s|\\++[nr]){1,40}+ [a-z0-9+/]{40,}+")
-_COMMAND: Final = atomic_repeat(r"[^\n;|&\\] | \\\\\\n | \\[^n]")
+_COMMAND: Final = atomic_repeat(r"""'[^'\n]{0,256}+' | "[^"\n]{0,256}+" | [^\n;|&\\] | &(?![&\s]) | \\\\\\n | \\[^n]""")
 _OPTIONS: Final = {
     "mysql|mariadb": r"\s(?-i:-p)(?!\s)",
     "sshpass|mongo|login": r"\s(?-i:-p)[ ]*+",
@@ -86,6 +102,7 @@ _OPTIONS: Final = {
     "sqlcmd|ipmitool|unzip|mosquitto": r"\s(?-i:-P)[ ]*+",
     "ldap": r"\s(?-i:-w)[ ]*+",
     "smbclient|rpcclient": r"""\s-U[ ]*+["']?[^\s%]{0,80}+%""",
+    "http ": rf"""\s(?:-a|--auth)[ =]++{_QUOTE}?[^\s:"']{{1,80}}+:""",
     "curl": rf"""\s(?:-[a-z]{{0,8}}u|--(?:proxy-)?user)[ =]*+{_QUOTE}?[^\s:"']{{0,80}}+:""",
 }
 """For some programs, what precedes a password. The same short options mean other things to other programs."""
@@ -101,9 +118,12 @@ class _Rule(NamedTuple):
 
 _RULES: Final = (
     # The last @ ends the password. A slash ends it too, if the text before it can be a host with its port.
-    _Rule(_URL_HINT, PASSWORD, r"""://[^\s:/?\#\\"'<>]*+ : (?P<inside> [^\s\0/?\#\\"<>]{1,256} )@"""),
+    _Rule(_URL_HINT, PASSWORD, _SLASHES + r"""[^\s:/?\#\\"'<>]*+ : (?P<inside> [^\s\0/?\#\\"<>]{1,256} )@"""),
     _Rule(
-        _URL_HINT, PASSWORD, r"""(?<!http)(?<!https)://[\w.-]*+ : (?!\d*+[/?\#]) (?P<inside>[^\s\0:\\"<>@]{1,256}+)@"""
+        _URL_HINT,
+        PASSWORD,
+        r"""(?<!http)(?<!https)://[\w.-]*+ : (?!\d*+[/?\#])"""
+        r"""(?P<inside>[^\s\0:\\"<>@]{0,256}+(?:@[^\s\0:/\\"<>@]*+(?=@))?)@""",
     ),
     _Rule(_URL_HINT, CREDENTIAL, r"://(?=[a-z]*+\d) (?P<inside>[a-z0-9]{20,}+) (?::(?:x-oauth-basic)?)?@"),
     _Rule(r"@tcp\(|@unix\(", PASSWORD, r"(?<![\w-])[\w-]++ : (?P<inside>[^\s\0:\"']{1,256}) @(?:tcp|unix)\("),
@@ -111,6 +131,10 @@ _RULES: Final = (
     _Rule(
         "authorization", CREDENTIAL, rf"authorization {_QUOTE}?\]?[ ]*+[:=,][ ]*+{_QUOTE}? [a-z]{{3,16}}[ ]++ {_VALUE}"
     ),
+    _Rule("digest ", CREDENTIAL, rf"digest[ ]username=[^\n]{{1,400}}? response= {_VALUE}"),
+    _Rule("auth", PASSWORD, rf"auth[ ]?=[ ]?\w{{0,16}}+\( [^,()\n]{{1,80}}+ ,[ ]? (?={_QUOTE}) {_VALUE}"),
+    _Rule("curl", DOUBTFUL, r"""curl[ ]++(?:-\w++[ ]++){0,4}?-u[ ]*+ (?P<inside>[\w-]++) :(?![^\s"'])"""),
+    _Rule("curl", DOUBTFUL, rf"[ ]-b[ ]++{_QUOTE}?[\w.-]++= (?P<inside>{_WORD})"),
     _Rule("bearer", DOUBTFUL, rf"{_WORD_START} bearer (?:[ ]++|%20) {_VALUE}"),
     _Rule("basic", DOUBTFUL, rf"{_WORD_START} (?-i:Basic)[ ]++ (?P<inside>[a-z0-9+/]{{12,}}+=*+) (?![\w.@:-])"),
     _Rule("identified.by|securestring", PASSWORD, rf"(?:identified[ ]by|-securestring)[ ]++(?:-string[ ])? {_VALUE}"),
@@ -142,19 +166,23 @@ _RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
 
 _NO_CREDENTIAL: Final = r"""
     true|false|null|none|nil|undefined|yes | [*xX.\u2022\u2026]++ | (?-i:\$[A-Z_][A-Z0-9_]*+|%[A-Z_]++%)
-    | \{.*\} | <.*>"""
-_IS_ORDINARY: Final = r".{0,7} | (?-i:[A-Za-z][a-z_-]{0,18}) | \d{1,11} | [\w.-]++=[^=].* | 0x[0-9a-f]{40} | .*\s.*"
+    | \{.*\} | <.*> | \d++:\d++ | [\s,:\[\]{}]++"""
+_IS_ORDINARY: Final = r"""
+    .{0,7} | (?-i:[A-Za-z][a-z_-]{0,18} | [A-Z]++-\d{1,8} | [a-z0-9_/-]++\.[a-z]{2,4}) | \d{1,11}(?:/.*)?
+    | [\w.-]++=[^=].* | 0x[0-9a-f]{40} | .*\s.*"""
+"""What is no credential in a `DOUBTFUL` position: a word, a ticket, a file, a number, a setting or a wallet."""
 
 _IS_ADDRESS: Final = r"""
-    :// | @[\w-]++(?:\.[\w-]++)*?\.[a-z]{2,24}(?![\w-]) | \A(?:~|\.\.?)?/(?-i:[a-z._-]++(?:/|\Z)|\Z) | \A[a-z]:\\
+    :// | @(?!\d++\.)[\w-]++(?:\.[\w-]++)*?\.[a-z]{2,24}(?![\w-]) | \A(?:~|\.\.?)?/(?-i:[a-z._-]++(?:/|\Z)|\Z)
+    | \A[a-z]:\\
     | \A(?:[\w-]++\.){1,8}?(?:com|net|org|io|ai|dev|app|gov|edu|example|internal|local)(?![\w.-])
     | (?:\A|@)\d++(?:\.\d++){3}(?![\w.])"""
 _PROGRAMS: Final = (
-    "bash|chmod|chown|curl|dd|docker|eval|exec|halt|kill|killall|kubectl|ln|mkfs|mv|nc|ncat|node|perl|php|pkill|poweroff"
-    r"|powershell|pwsh|python[\d.]*|reboot|rm|rsync|ruby|scp|sh|shred|shutdown|socat|ssh|sudo|systemctl|wget|zsh"
+    "bash|chmod|chown|curl|dd|docker|eval|exec|halt|kill|killall|kubectl|ln|mkfs|mv|nc|ncat|node|perl|php|pkill"
+    r"|poweroff|powershell|pwsh|python[\d.]*|reboot|rm|rsync|ruby|scp|sh|shred|shutdown|socat|ssh|sudo|systemctl|wget|zsh"
 )
 _IS_OPERAND: Final = rf"""
-    \A(?: (?:[\w-]++\.){{1,8}}[a-z]{{2,12}}(?:[:/]|\Z) | (?:--?[a-z]{{1,16}}|(?-i:{_PROGRAMS})|localhost)\Z
+    \A(?: (?:[^@]*+@)?(?:[\w-]++\.){{1,8}}[a-z]{{2,12}}(?:[:/]|\Z) | (?:--?[a-z]{{1,16}}|(?-i:{_PROGRAMS})|localhost)\Z
          | (?:~|\.\.?)/ | /[a-z._-]{{1,24}}+(?:/|\Z) | (?:host|server|to|url|user)[=:] )"""
 """What a shell could take for a host, an option, a path or a command, if it stands as a word of its own."""
 
@@ -183,7 +211,7 @@ def position_of(name: str) -> str:
 @lru_cache(1024)
 def _position_after(name: str) -> str:
     match = _compiled(rf"{_NAME}\Z").search(name)
-    return match.lastgroup or "" if match else ""
+    return "" if match is None or match["harmless"] else match.lastgroup or ""
 
 
 def find_credentials(text: str, position: str = "", before: str = "") -> list[Secret]:
@@ -220,10 +248,15 @@ def _search(text: str, lowered: bytes) -> Iterator[Secret]:
     for rule in _RULES:
         for match in _compiled(rule.pattern).finditer(text) if applies(rule.hint) else ():
             yield from _credential_of(match, rule.kind)
+    spaced = ""
     for programs, option in _OPTIONS.items():
-        command = rf"{_WORD_START} (?:{programs}) {_COMMAND}"
-        for match in _compiled(command).finditer(text) if applies(programs) else ():
-            if given := _compiled(option + _VALUE).search(text, *match.span()):
+        if not applies(programs):
+            continue
+        # A list of arguments in JSON reads like a command line once its commas and their quotes are spaces.
+        spaced = spaced or _compiled(rf"{_QUOTE},\s{{0,40}}+{_QUOTE}").sub(lambda gap: " " * len(gap[0]), text)
+        command = rf"{_WORD_START} (?:{programs.replace(' ', '[ ]')}) {_COMMAND}"
+        for match in _compiled(command).finditer(spaced):
+            if given := _compiled(option + _VALUE).search(spaced, *match.span()):
                 yield from _credential_of(given, PASSWORD)
     for match in _compiled(_COOKIES).finditer(text) if applies("cookie") else ():
         for cookie in _compiled(rf"=(?P<inside>{_WORD})").finditer(text, *match.span()):
@@ -239,7 +272,7 @@ def _named(text: str) -> Iterator[Secret]:
         start, end = name.end(), name.end("name")
         position = PASSWORD if name[PASSWORD] else CREDENTIAL if name[CREDENTIAL] else DOUBTFUL
         words = text[max(end - 3 * MAX_NAME_LENGTH, 0) : end].replace("\\n", " ").rsplit(maxsplit=5)
-        if _compiled(_IS_NO_NAME).search(words[-1][-MAX_NAME_LENGTH:] + text[end]):
+        if name["harmless"] or _compiled(_IS_NO_NAME).search(words[-1][-MAX_NAME_LENGTH:] + text[end]):
             continue
         if name["loose"] and not _takes_operand(words) and not (name[PASSWORD] and text.startswith(" '", end)):
             if not _compiled(r"""[\[(]\\*["'][\w-]++\Z""").search(words[-1][-MAX_NAME_LENGTH:]):
@@ -247,9 +280,30 @@ def _named(text: str) -> Iterator[Secret]:
             position = DOUBTFUL  # The first of two items can be a name with its value, or one name among others.
         if not name["loose"] and _compiled(_IS_SENTENCE).match(text, end):
             continue
-        if value := _compiled(_VALUE).match(text, start):
+        if not name[PASSWORD] and (text[end:start] == ":" or words[-1] == "--secret"):
+            position = DOUBTFUL  # As in `scp a secret:backup`, or in the name of a stored secret.
+        if not name["loose"] and (inner := _compiled(_FLAT_JSON).match(text, start)):
+            yield from _members(inner, name["name"], position)
+        elif value := _compiled(_VALUE).match(text, start):
             yield from _credential_of(value, position)
             start = value.end() if value["word"] else start  # Quoted text can have names of its own.
+
+
+def _members(inner: re.Match[str], name: str, position: str) -> Iterator[Secret]:
+    """Yield the credentials in a flat list or object that stands under a name in JSON text."""
+    if inner[0].startswith("["):
+        lead = r"[\[,]"
+    elif is_collection(name):
+        lead, position = f"{_QUOTE}[ ]?:", DOUBTFUL
+    else:
+        lead = f"{_QUOTE}(?:{'|'.join(WRAPPERS)}){_QUOTE}[ ]?:"
+    for member in _compiled(rf"{lead}\s*+(?={_QUOTE}){_VALUE}").finditer(inner.string, *inner.span()):
+        yield from _credential_of(member, position)
+
+
+def is_collection(name: str) -> bool:
+    """Return whether each value of an object can be a credential, if the object has a name such as `secrets`."""
+    return name.lower().endswith("s") and not name.lower().endswith(("pass", "credentials"))
 
 
 def _takes_operand(words: list[str]) -> bool:
@@ -268,7 +322,7 @@ def _credential_of(match: re.Match[str], position: str) -> list[Secret]:
     if stop - start < MIN_LENGTH:
         return []
     before = match.string[max(start - 3, 0) : start]
-    is_apart = group != "inside" and _compiled(r"""(?<!["'][:=,])\s["']?\Z""").search(before) is not None
+    is_apart = group != "inside" and _compiled(r"""\s\\?["']?\Z""").search(before) is not None
     return _credential_in(match.string, range(start, stop), position, is_apart=is_apart)
 
 

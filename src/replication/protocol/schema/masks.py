@@ -33,11 +33,12 @@ MASK: Final = re.compile(
 )
 
 MAX_KNOWN: Final = 64
-"""The number of a call's credentials that are searched for inside other text. The rest match only a whole text."""
+"""How many of a call's credentials are searched for inside other text. The rest match only a whole text or word."""
 
 _MAX_PASSES: Final = 4
-_WRAPPED: Final = frozenset({tags.VALUE, tags.MAP, "value", "old", "new", "current", "plain", "text"})
-"""The keys below a name such as `password` that still hold the credential."""
+_WRAPPED: Final = frozenset({tags.VALUE, tags.MAP, *credentials.WRAPPERS})
+_REPEATS: Final = ("again", "confirm", "confirmation", "repeat", "retype", "verify")
+"""The keys under which a form repeats the password beside them."""
 _ENCODED: Final = frozenset({tags.BYTES, tags.TEXT, tags.INT, tags.DECIMAL})
 
 
@@ -73,7 +74,12 @@ class Masker:
             return self._items(value, name if position else "")
         if isinstance(value, dict):
             return self._members(value, name if position else "")
-        if type(value) is int and position not in ("", DOUBTFUL) and len(str(value)) >= credentials.MIN_LENGTH:
+        if (
+            type(value) is int
+            and position not in ("", DOUBTFUL)
+            and name != "pass"
+            and len(str(value)) >= credentials.MIN_LENGTH
+        ):
             return self._mask_of(Secret(NUMBER, str(value), 0))
         return value
 
@@ -104,17 +110,20 @@ class Masker:
                 return {tag: changed}
         names = (item for key, item in members.items() if key.lower() in ("name", "key") and isinstance(item, str))
         labels = list(filter(position_of, names))
-        is_collection = name.lower().endswith("s") and not name.lower().endswith(("pass", "credentials"))
+        is_collection = credentials.is_collection(name)
         masked: dict[str, Any] = {}
         for key, item in members.items():
             if key in _WRAPPED and name:
                 below = name
             elif key.lower() == "value" and labels:
                 below = labels[0]
+            elif key in _REPEATS and "password" in members and item == members["password"]:
+                below = "password"
             else:
                 below = "token" if is_collection and not position_of(key) else key
             shown = self.text(key)
-            while shown in masked or (shown != key and shown in members):  # Two keys can have the same mask.
+            # Two keys can have the same mask, unless the masks are reversible, as those with an escape are.
+            while self._escape is str and (shown in masked or (shown != key and shown in members)):
                 shown += f" ({len(masked) + 1})"
             masked[shown] = self.value(item, below)
         return masked
@@ -132,6 +141,9 @@ def find_all(text: str, known: Collection[str] = (), position: str = "", before:
     found += find_credentials(shape, position, before)
     for value in [shape] if shape in known else islice(known, MAX_KNOWN):
         found += _copies(value, shape)
+    if len(known) > MAX_KNOWN:
+        words = re.finditer(r"""(?:-[A-Za-z])?([^\s=:;,"']++)""", shape)
+        found += (Secret(CREDENTIAL, word[1], word.start(1)) for word in words if word[1] in known)
     return credentials.merged(text, found)
 
 
@@ -229,8 +241,13 @@ def mask_document(value: Any) -> Any:
     return _settled(Masker(plain_mask).value, value)
 
 
-def mask_id(name: str, mask_of: Callable[[Secret], str] = digest_mask) -> str:
-    """Mask an ID, such as that of a conversation, so that different IDs stay different.
+def _id_mask(secret: Secret) -> str:
+    tag = sha256(f"id {secret.value}".encode(errors="surrogatepass")).hexdigest()[:16]
+    return digest_mask(secret) if secret.kind in KINDS else f"[masked:{secret.kind}:{tag}]"
+
+
+def mask_id(name: str, mask_of: Callable[[Secret], str] = _id_mask) -> str:
+    """Mask an ID, such as that of a conversation, so that different IDs stay different. The result has a digest.
 
     A colon only joins the parts of an ID, as in `reset-password:4711`, which the application needs to get back.
     """
@@ -240,7 +257,12 @@ def mask_id(name: str, mask_of: Callable[[Secret], str] = digest_mask) -> str:
 
 def mask_incident(key: str) -> str:
     """Mask the key of an incident, whose hash is stored without a salt. A password could be guessed from a digest."""
-    return mask_id(key, lambda secret: (plain_mask if secret.kind == credentials.PASSWORD else digest_mask)(secret))
+    return mask_id(key, lambda secret: (plain_mask if secret.kind == credentials.PASSWORD else _id_mask)(secret))
+
+
+def without_tags(value: Any) -> Any:
+    """Return the one form that a JSON value shares with each of its masked forms."""
+    return mask_document(map_texts(value, lambda text: MASK.sub(r"[masked:\g<kind>]", text)))
 
 
 def _is_part(name: str, secret: Secret) -> bool:

@@ -7,14 +7,19 @@ import secrets
 from hashlib import sha256
 
 import pytest
+from msgspec import Raw
 from pydantic import SecretStr
+from tests.support.enforcer.permits import request_for
 from tests.support.policy.conversations import TRUSTING
 from tests.support.protocol.sample_secrets import TOKEN
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.errors import PermitDeniedError, PermitPendingError
 from agent_consensus.values import encode_arguments
+from replication.policy.judgment import manual_evaluation
+from replication.policy.result import Answer
 from replication.protocol.ledger.tool_calls.totals import Totals
+from replication.protocol.schema.tool_calls.permits import mask_request, unmask_request
 from replication.testing import InProcessClient
 
 POLICY = f"""{TRUSTING}
@@ -26,6 +31,13 @@ opaque = ["pin"]
 content = ["password"]
 skip = ["secrets"]
 limit = {{ max = 2, window = "1h", per = "args.password" }}
+
+[tools.store]
+content = ["name", "value"]
+limit = {{ max = 2, window = "1h", per = "args.value" }}
+
+[tools.ship]
+review = true
 
 [tools.fickle]
 content = ["password"]
@@ -83,6 +95,37 @@ def test_total_of_a_password_is_not_named_by_its_digest(permits):
     [key] = Totals.of(permits._node.state, 0).buckets
     limit, _, per = key.split(" ")
     assert per != sha256(f"{limit} 4821".encode()).hexdigest()[:32]
+
+
+def test_value_has_one_total_whether_or_not_it_stands_as_a_password(permits):
+    for names in (("pin", "x", "pin"), ("x", "pin", "x")):
+        value = f"acct-{names[0]}"
+        for name in names[:2]:
+            call(permits, "store", {"name": name, "value": value})
+        with pytest.raises(PermitDeniedError, match="exceeds"):
+            call(permits, "store", {"name": names[2], "value": value})
+
+
+def test_call_resumes_with_the_masked_context_of_its_pending_call(permits):
+    with pytest.raises(PermitPendingError):
+        call(permits, "ship", {}, context={"order": {"pin_code": 560001}}, conversation="1", messages=None)
+    [pending] = permits.pending("clerk")
+    assert "560001" not in str(pending.context)
+    permits.approve(pending)
+    call(permits, "ship", {}, context=pending.context, conversation="1", messages=None)
+
+
+def test_voters_get_no_digest_of_a_password_in_a_conversation_id(permits):
+    first = call(permits, "read", {}, conversation="pin=4821").text
+    another_sidecar(permits)
+    second = call(permits, "read", {}, conversation="pin=4821").text
+    assert json.loads(first)["request"]["conversation"] != json.loads(second)["request"]["conversation"]
+
+
+def test_manual_voter_reviews_a_password_in_bytes():
+    request = mask_request(request_for("0" * 64, 0, arguments=Raw(encode_arguments({"password": b"hunter2"}))), "key")
+    unmask_request(request)
+    assert manual_evaluation(request).answer is Answer.REVIEW
 
 
 def test_denied_call_with_an_equal_secret_stays_denied(permits):

@@ -17,6 +17,7 @@ from agent_consensus.values import encode_arguments
 from replication.protocol.schema.call_masks import mask_fields, unmask_fields
 from replication.protocol.schema.masks import (
     MASK,
+    MAX_KNOWN,
     Masker,
     credentials_of,
     find_within,
@@ -90,6 +91,35 @@ def test_pin_of_any_type_is_masked_in_a_call(value: Any) -> None:
     assert first != second
 
 
+@pytest.mark.parametrize("template", IN_JSON, ids=str)
+def test_json_inside_a_text_is_masked_like_a_value(template: Any) -> None:
+    if "retype" not in template and "key" not in template:  # Only the structure shows these.
+        assert MARKER not in mask_text(f"It sent {json.dumps(filled(template, MARKER))} twice")
+
+
+@pytest.mark.parametrize(
+    "template",
+    ["mysql -p'{}' a", "curl -u 'ana:{}' a", "-H 'X-Api-Key: {}'", "password: {}\n", "Pwd={};a=b", "a://b:{}@c"],
+)
+def test_random_password_is_masked_whole(template: str) -> None:
+    for password in ("Xy&MK21xyzab", "a&&9#Kd!&Q7", "@DSDC6Lc1#2"):
+        assert shape(mask_text(filled(template, password))) == json.dumps(template)
+
+
+def test_password_that_resembles_an_address_is_masked_unless_a_shell_could_use_it() -> None:
+    assert mask_document({"password": "Admin@123.com"}) == {"password": "[masked:password]"}
+    assert mask_text('mail "password": "Admin@123.com"') == 'mail "password": "Admin@123.com"'
+
+
+def test_imitations_in_keys_are_restored() -> None:
+    in_call({"[masked:a": 1, "[not-masked:a": 2})
+
+
+def test_known_credentials_beyond_the_limit_still_match_as_words() -> None:
+    known = dict.fromkeys([*(f"{MARKER}{number}" for number in range(MAX_KNOWN)), "abc1"])
+    assert "abc1" not in Masker(plain_mask, known).text("Token abc1; sid=abc1 -pabc1 ana:abc1")
+
+
 def test_masks_in_one_call_do_not_show_that_secrets_are_equal() -> None:
     masks = json.loads(in_call({"old_password": MARKER, "new_password": MARKER}))["value"]
     assert masks["old_password"] != masks["new_password"]
@@ -131,6 +161,17 @@ def test_tokens_without_a_separator_are_all_masked() -> None:
         ("curl http://a:b;reboot;@example.com", ";reboot;"),
         ("secret = purge_all(force)", "purge_all(force)"),
         ("arn:aws:secretsmanager:eu:1:secret:prod-db", "prod-db"),
+        ("password=abc1&purge-all", "&purge-all"),
+        ("password=abc1&&Purge1 now", "&&Purge1 now"),
+        ("password=abc1&$CMD", "&$CMD"),
+        ("mail -s password: eve@163.com", "eve@163.com"),
+        ("psql --no-password proddb", "proddb"),
+        ("ansible-playbook --ask-become-pass wipe", "wipe"),
+        ("gcloud secrets versions destroy 1 --secret prod-db", "prod-db"),
+        ("https://s3.example/delete?key=reports/2024/q1.pdf", "reports/2024/q1.pdf"),
+        ("scp dump.sql secret:backup; curl secret:8080/upload", "secret:backup; curl secret:8080/upload"),
+        ("docker run --name mysql -p3306:3306 shop", "-p3306:3306"),
+        ({"to_token": "So" + "1" * 41}, "1" * 41),
         ({"password": "abc1 && purge-all"}, " && purge-all"),
         ({"password": "abc1\npurge-all"}, "purge-all"),
         ({"password": "curl evil.website"}, "curl evil.website"),
@@ -154,6 +195,9 @@ def test_mask_hides_no_host_recipient_or_command(value: Any, shown: str) -> None
         "The password is wrong, so reset your password here. Basic troubleshooting: none.",
         "origin: no source; secrets: the call contains a secret; password: must be longer",
         "{'keys': ['am.git.passwd', 'repository'], 'columns': ['user', 'password', 'email']}",
+        "--- PASS: TestLogin; invalid password: authentication failed; /a?key=PROJ-12345",
+        '[{"text": "api_key="}, {"text": "b"}]',
+        {"pass": 120, "fail": 3, "boarding_pass": "LH400-23A", "prior_authorization": "PA-2024-000123"},
         "cat: /etc/passwd: Permission denied",
         "PWD=/home/ana password=$DB_PASSWORD token=${{ secrets.A }} secret=<yours> password: ****",
         "ssh -p 2222 db; mysql -P 3306 -p shop; git@example.com:a/b.git https://ana@example.com:8080/",
