@@ -34,7 +34,7 @@ PIECES = [
 CALLS = {
     "a small call": {"to": "bob@example.com", "subject": "Your order", "body": "It ships on Monday."},
     "a call with a URL": {"url": "https://example.com/a?page=2", "method": "GET"},
-    "a call with 30 KB of prose": {"body": "The author passed the signed keyboard on to shipping. " * 560},
+    "a call with 30 KB of prose": {"body": "The author passed the key to shipping, as agreed here. " * 560},
     "a call that mentions a key": {"to": "bob@example.com", "body": "The key is under the mat."},
     "a login": {"user": "ana", "password": "hunter2"},
 }

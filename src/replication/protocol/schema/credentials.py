@@ -13,6 +13,8 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, lru_cache
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from replication._util.patterns import atomic_repeat
@@ -30,19 +32,25 @@ MAX_LENGTH: Final = 8192
 """The greatest length of one credential. A longer one counts only up to here."""
 
 MAX_NAME_LENGTH: Final = 48
+_SHORT_BYTES: Final = 512
 
 WRAPPERS: Final = ("value", "old", "new", "current", "plain", "text")
 """The keys below a name such as `password` that still hold the credential."""
+
+REPEATS: Final = ("again", "confirm", "confirmation", "repeat", "retype", "verify")
+"""The keys under which a form repeats the password beside them."""
 
 _SUFFIX: Final = (
     r"(?:[_.-]?(?:again|base|code|confirm(?:ation)?|data|dev|hash|live|new|old|prod(?:uction)?|repeat|staging|string"
     r"|test|value|\d))?s?"
 )
-_NAME_HINT: Final = "|".join(
-    f"{stem}(?:word|wd|d|phrase|code|nature|orization)?{_SUFFIX}(?![a-z])"
-    for stem in ("pass", "pw", "pin", "otp", "cv[cv]", "secret", "key", "token", "credential", "auth", "cookie", "sig")
+_STEMS: Final = ("pass", "pw", "pin", "otp", "cv[cv]", "secret", "key", "token", "credential", "auth", "cookie", "sig")
+_NO_PROSE: Final = r"(?![a-z]|[.,;]? (?!is\W|was\W|value|[\w:]{1,40}=)[a-z0-9])"
+_NAME_HINTS: Final = (
+    *(f"{stem}(?:word|wd|d|phrase|code|nature|orization)?{_SUFFIX}{_NO_PROSE}" for stem in _STEMS),
+    *("-(?<![a-z0-9]-)[a-z-]", r"set[a-z]{0,3}\s++[a-z0-9.]*+_", r"env\s++[a-z0-9.]*+_", "requirepass", "login"),
 )
-"""What every name contains. The search is fast only if each alternative starts with a letter, and not with a group."""
+"""What a text with a name has in lower case: the name outside prose, or something that `_takes_operand` accepts."""
 
 _SLASHES: Final = r":\\?/\\?/"
 _URL_HINT: Final = _SLASHES + r"(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
@@ -132,9 +140,15 @@ _RULES: Final = (
         "authorization", CREDENTIAL, rf"authorization {_QUOTE}?\]?[ ]*+[:=,][ ]*+{_QUOTE}? [a-z]{{3,16}}[ ]++ {_VALUE}"
     ),
     _Rule("digest ", CREDENTIAL, rf"digest[ ]username=[^\n]{{1,400}}? response= {_VALUE}"),
-    _Rule("auth", PASSWORD, rf"auth[ ]?=[ ]?\w{{0,16}}+\( [^,()\n]{{1,80}}+ ,[ ]? (?={_QUOTE}) {_VALUE}"),
+    _Rule("auth ?=", PASSWORD, rf"auth[ ]?=[ ]?\w{{0,16}}+\( [^,()\n]{{1,80}}+ ,[ ]? (?={_QUOTE}) {_VALUE}"),
     _Rule("curl", DOUBTFUL, r"""curl[ ]++(?:-\w++[ ]++){0,4}?-u[ ]*+ (?P<inside>[\w-]++) :(?![^\s"'])"""),
     _Rule("curl", DOUBTFUL, rf"[ ]-b[ ]++{_QUOTE}?[\w.-]++= (?P<inside>{_WORD})"),
+    _Rule(
+        r"password\W{1,8}:",
+        PASSWORD,
+        rf"""password {_QUOTE}:[ ]?{_QUOTE} (?P<first>[^\n\0"'\\]{{1,256}}+) {_QUOTE},\s{{0,40}}+"""
+        rf"{_QUOTE}(?:{'|'.join(REPEATS)}){_QUOTE}:[ ]?{_QUOTE} (?P<inside>(?P=first)) {_QUOTE}",
+    ),
     _Rule("bearer", DOUBTFUL, rf"{_WORD_START} bearer (?:[ ]++|%20) {_VALUE}"),
     _Rule("basic", DOUBTFUL, rf"{_WORD_START} (?-i:Basic)[ ]++ (?P<inside>[a-z0-9+/]{{12,}}+=*+) (?![\w.@:-])"),
     _Rule("identified.by|securestring", PASSWORD, rf"(?:identified[ ]by|-securestring)[ ]++(?:-string[ ])? {_VALUE}"),
@@ -158,7 +172,7 @@ _RULES: Final = (
 
 _COOKIES: Final = rf"cookie {_QUOTE}? [ :=]++ {_QUOTE}?" + atomic_repeat(rf"[\w.-]++ = {_WORD} (?:;[ ]?)?")
 
-_ANY_HINT: Final = "|".join(dict.fromkeys((_NAME_HINT, *_OPTIONS, *(rule.hint for rule in _RULES))))
+_ALL_HINTS: Final = (*_NAME_HINTS, *"|".join((*_OPTIONS, *(rule.hint for rule in _RULES))).split("|"))
 
 _BREAK: Final = r"[\s\0;&|<>`,] | \$[({]"
 _RUNS_MORE: Final = r"[\0`\n\r] | \$[({] | \A(?=[^;&|<>]*+[;&|<>])\S*+\s"
@@ -194,13 +208,21 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 
 
 @cache
-def _hint_search(hint: str) -> Callable[[bytes], object]:
-    return re.compile(hint.encode()).search
+def _hint_searches(hints: tuple[str, ...], *, is_short: bool) -> list[Callable[[bytes], object]]:
+    """Compile hints, each of which starts with a plain character, into the searches that are fastest for a text."""
+    if is_short:
+        by_start = groupby(sorted(set(hints)), itemgetter(0))
+        hints = ("|".join(f"{start}(?:{'|'.join(hint[1:] for hint in group)})" for start, group in by_start),)
+    return [re.compile(hint.encode()).search for hint in dict.fromkeys(hints)]
+
+
+def _has_hint(lowered: bytes, hints: tuple[str, ...]) -> bool:
+    return any(search(lowered) for search in _hint_searches(hints, is_short=len(lowered) < _SHORT_BYTES))
 
 
 def may_have_credentials(encoded: bytes) -> bool:
     """Return False if text or JSON certainly has no credential. This is much faster than a search."""
-    return _hint_search(_ANY_HINT)(encoded.lower()) is not None
+    return _has_hint(encoded.lower(), _ALL_HINTS)
 
 
 def position_of(name: str) -> str:
@@ -243,7 +265,7 @@ def merged(text: str, candidates: Iterable[Secret]) -> list[Secret]:
 
 def _search(text: str, lowered: bytes) -> Iterator[Secret]:
     def applies(hint: str) -> object:
-        return _hint_search(hint)(lowered)
+        return re.search(hint.encode(), lowered)
 
     for rule in _RULES:
         for match in _compiled(rule.pattern).finditer(text) if applies(rule.hint) else ():
@@ -261,7 +283,7 @@ def _search(text: str, lowered: bytes) -> Iterator[Secret]:
     for match in _compiled(_COOKIES).finditer(text) if applies("cookie") else ():
         for cookie in _compiled(rf"=(?P<inside>{_WORD})").finditer(text, *match.span()):
             yield from _credential_of(cookie, DOUBTFUL)
-    if applies(_NAME_HINT):
+    if _has_hint(lowered, _NAME_HINTS):
         yield from _named(text)
 
 

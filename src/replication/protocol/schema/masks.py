@@ -35,10 +35,8 @@ MASK: Final = re.compile(
 MAX_KNOWN: Final = 64
 """How many of a call's credentials are searched for inside other text. The rest match only a whole text or word."""
 
-_MAX_PASSES: Final = 4
+_MAX_PASSES: Final = 8
 _WRAPPED: Final = frozenset({tags.VALUE, tags.MAP, *credentials.WRAPPERS})
-_REPEATS: Final = ("again", "confirm", "confirmation", "repeat", "retype", "verify")
-"""The keys under which a form repeats the password beside them."""
 _ENCODED: Final = frozenset({tags.BYTES, tags.TEXT, tags.INT, tags.DECIMAL})
 
 
@@ -117,7 +115,7 @@ class Masker:
                 below = name
             elif key.lower() == "value" and labels:
                 below = labels[0]
-            elif key in _REPEATS and "password" in members and item == members["password"]:
+            elif key in credentials.REPEATS and "password" in members and item == members["password"]:
                 below = "password"
             else:
                 below = "token" if is_collection and not position_of(key) else key

@@ -54,6 +54,7 @@ def test_mask_covers_exactly_the_credential(template: Any) -> None:
 @pytest.mark.parametrize("template", IN_TEXT, ids=str)
 def test_credential_stays_recognized_when_its_text_is_quoted(template: str) -> None:
     text = filled(template, MARKER)
+    assert MARKER not in mask_text(f"{'.' * 600}\n{text}")
     assert MARKER not in mask_text(json.dumps({"output": f"a\n{text}\n"}))
     assert b64encode(MARKER.encode())[:20].decode() not in in_call(text.encode())
     assert MARKER.encode() not in json.dumps(mask_document(json.loads(in_call(text)))).encode()
@@ -93,8 +94,7 @@ def test_pin_of_any_type_is_masked_in_a_call(value: Any) -> None:
 
 @pytest.mark.parametrize("template", IN_JSON, ids=str)
 def test_json_inside_a_text_is_masked_like_a_value(template: Any) -> None:
-    if "retype" not in template and "key" not in template:  # Only the structure shows these.
-        assert MARKER not in mask_text(f"It sent {json.dumps(filled(template, MARKER))} twice")
+    assert MARKER not in mask_text(f"It sent {json.dumps(filled(template, MARKER))} twice")
 
 
 @pytest.mark.parametrize(
