@@ -163,6 +163,7 @@ PATTERNS: dict[str, tuple[list[object], list[object]]] = {
     "example*.com": (["example.com"], ["example-evil.com", "example.evil.com"]),
     "example.*": (["example.ie"], ["example.evil.ie"]),
     "*example*": (["an-example", "example1.pdf"], ["evilexample.com", "example.evil.ie"]),
+    "http://localhost:*": (["http://localhost:8080"], ["http://localhost:80.evil.org"]),
     "*shop.github.io": (["shop.github.io"], ["myshop.github.io"]),
     "web*.example.com": (["web1.example.com", "web.eu.example.com"], ["web1.evilexample.com"]),
     "web.*.example.com": (["web.eu.example.com"], ["web.eu.evilexample.com"]),

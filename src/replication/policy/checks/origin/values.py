@@ -195,7 +195,7 @@ def matches_known(pattern: str | NumberRange, value: Value) -> bool:
     if pattern == "*":
         return True
     if value.kind is Kind.LINK and is_link(pattern.replace("*", "x")):  # `*.zip` and `*/*.md` describe files.
-        pattern, text = full_url(pattern), full_url(text)
+        pattern, text = full_url(pattern) + "/" * pattern.endswith(":*"), full_url(text)
     elif is_email(text) and pattern.isascii():
         pattern, text = pattern.lower(), text.lower()
     expected, parts = _SEPARATOR.split(pattern), _SEPARATOR.split(text)
@@ -216,6 +216,8 @@ def _matches_part(pattern: str, parts: list[str], index: int, kind: Kind) -> boo
         return IP_PATTERN.fullmatch(part) is not None  # Anyone can create the host `10.0.0.evil.example`.
     if parts[index + 1 : index + 2] == ["@"]:
         return not splits_label(pattern, part)
+    if index == 8 and parts[1:6] + parts[7:8] == [":", "", "/", "", "/", ":"]:  # The port of `scheme://host:port`.
+        return part.isdecimal()
     before = "//" if kind is Kind.LINK and not index else "".join(parts[max(index - 3, 0) : index])
     return not is_host(pattern, part, before) or (names_domain(pattern, part) and not splits_label(pattern, part))
 
