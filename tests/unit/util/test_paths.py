@@ -383,6 +383,7 @@ DIRECT_CALLERS = {
         "admin/local/dev_directory.py": 2,
         "enforcer/gate/cache.py": 6,
         "enforcer/permits/store.py": 3,
+        "enforcer/sidecar/tokens.py": 1,
         "node/rpc/local_listener.py": 4,
         "node/runtime/log_keeper.py": 2,
         "node/runtime/revocations.py": 1,

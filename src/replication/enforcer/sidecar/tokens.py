@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from collections.abc import Callable
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -61,7 +62,8 @@ class TokenStore:
 
     def look_up(self, token: str) -> TokenIdentity | None:
         """Return the identity that a token proves, or None if the token is unknown, revoked or unreadable."""
-        return _read_identity(self._file_of(token)) if TOKEN.fullmatch(token) else None
+        # This runs for each request, in a sidecar whose directory has passed `require_exclusive`.
+        return _read_identity(self._file_of(token), lambda file: file.read_bytes()) if TOKEN.fullmatch(token) else None
 
     def grants(self) -> dict[Path, TokenIdentity]:
         """Return the identity of every valid token, by the token's file."""
@@ -87,9 +89,9 @@ class TokenStore:
         return self.path / f"{sha256(token.encode()).hexdigest()}.json"
 
 
-def _read_identity(file: Path) -> TokenIdentity | None:
+def _read_identity(file: Path, read: Callable[[Path], bytes] = read_bytes) -> TokenIdentity | None:
     try:
-        identity = msgspec.json.decode(read_bytes(file), type=TokenIdentity)
+        identity = msgspec.json.decode(read(file), type=TokenIdentity)
     except (OSError, msgspec.DecodeError):
         return None
     return identity if is_agent(identity.name) else None

@@ -104,18 +104,19 @@ def _may_change(raw: bytes, salt: str) -> bool:
     """Return whether masking could change JSON. One pattern for all markers can take 100 times as long as parsing."""
     if raw == b"{}":  # Most calls have an empty context and an empty request.
         return False
-    has_marker = any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)
-    return has_marker or (bool(salt) and may_have_credentials(raw))
+    if salt and may_have_credentials(raw):
+        return True
+    return any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)
 
 
-def unmask_fields(masked: Sequence[bytes], secrets: Sequence[str], salt: str) -> list[bytes]:
+def unmask_fields(masked: list[bytes], secrets: Sequence[str], salt: str) -> list[bytes]:
     """Reverse `mask_fields`, given the secrets that it found.
 
     Raises:
         MalformedError: A secret is missing, is not masked or does not match its mask.
     """
-    if not any(_may_change(raw, salt) for raw in masked):
-        return list(masked)
+    if not any(secrets) and mask_fields(masked, salt)[0] == masked:
+        return masked
     tag_of = _tagger(salt)
     by_tag = {tag_of(secret): secret for secret in secrets}
     room = sum(map(len, secrets))
@@ -130,7 +131,7 @@ def unmask_fields(masked: Sequence[bytes], secrets: Sequence[str], salt: str) ->
 
     try:
         originals = [_unmask_json(raw, secret_of) if has_masks(raw) else raw for raw in masked]
-        is_equal = mask_fields(originals, salt)[0] == list(masked)
+        is_equal = mask_fields(originals, salt)[0] == masked
     except CanonicalJSONError:
         is_equal = False
     if not is_equal:

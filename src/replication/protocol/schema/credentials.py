@@ -11,7 +11,7 @@ takes linear time. NUL stands for text that has a mask already, and belongs to n
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache, lru_cache
 from itertools import groupby
 from operator import itemgetter
@@ -32,7 +32,7 @@ MAX_LENGTH: Final = 8192
 """The greatest length of one credential. A longer one counts only up to here."""
 
 MAX_NAME_LENGTH: Final = 48
-_SHORT_BYTES: Final = 512
+_SHORT_BYTES: Final = 1024
 
 WRAPPERS: Final = ("value", "old", "new", "current", "plain", "text")
 """The keys below a name such as `password` that still hold the credential."""
@@ -208,21 +208,25 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 
 
 @cache
-def _hint_searches(hints: tuple[str, ...], *, is_short: bool) -> list[Callable[[bytes], object]]:
-    """Compile hints, each of which starts with a plain character, into the searches that are fastest for a text."""
-    if is_short:
-        by_start = groupby(sorted(set(hints)), itemgetter(0))
-        hints = ("|".join(f"{start}(?:{'|'.join(hint[1:] for hint in group)})" for start, group in by_start),)
-    return [re.compile(hint.encode()).search for hint in dict.fromkeys(hints)]
+def _any_hint() -> re.Pattern[bytes]:
+    """Return one pattern for all hints. It is fast because it has one branch for each first character."""
+    by_start = groupby(sorted(set(_ALL_HINTS)), itemgetter(0))
+    branches = (f"{start}(?:{'|'.join(hint[1:] for hint in hints)})" for start, hints in by_start)
+    return re.compile("|".join(branches).encode())
 
 
-def _has_hint(lowered: bytes, hints: tuple[str, ...]) -> bool:
-    return any(search(lowered) for search in _hint_searches(hints, is_short=len(lowered) < _SHORT_BYTES))
+@cache
+def _each_hint(hints: tuple[str, ...]) -> list[re.Pattern[bytes]]:
+    """Return one pattern for each hint. In a long text, that is faster, because each search skips to a literal."""
+    return [re.compile(hint.encode()) for hint in dict.fromkeys(hints)]
 
 
 def may_have_credentials(encoded: bytes) -> bool:
     """Return False if text or JSON certainly has no credential. This is much faster than a search."""
-    return _has_hint(encoded.lower(), _ALL_HINTS)
+    lowered = encoded.lower()
+    if len(lowered) <= _SHORT_BYTES:
+        return _any_hint().search(lowered) is not None
+    return any(hint.search(lowered) for hint in _each_hint(_ALL_HINTS))
 
 
 def position_of(name: str) -> str:
@@ -246,7 +250,8 @@ def find_credentials(text: str, position: str = "", before: str = "") -> list[Se
     """
     is_operand = bool(before) and not before.endswith(": ")
     found = _credential_in(text, range(len(text)), position, is_apart=is_operand) if position else []
-    if may_have_credentials(encoded := (whole := before + text).encode("ascii", "replace")):
+    encoded = (whole := before + text).encode("ascii", "replace")
+    if len(encoded) > _SHORT_BYTES or may_have_credentials(encoded):
         searched = (item for item in _search(whole, encoded.lower()) if item.start >= len(before))
         found += (Secret(item.kind, item.value, item.start - len(before)) for item in searched)
     return merged(text, found)
@@ -264,8 +269,8 @@ def merged(text: str, candidates: Iterable[Secret]) -> list[Secret]:
 
 
 def _search(text: str, lowered: bytes) -> Iterator[Secret]:
-    def applies(hint: str) -> object:
-        return re.search(hint.encode(), lowered)
+    def applies(hint: str) -> bool:
+        return any(pattern.search(lowered) for pattern in _each_hint(tuple(hint.split("|"))))
 
     for rule in _RULES:
         for match in _compiled(rule.pattern).finditer(text) if applies(rule.hint) else ():
@@ -283,14 +288,28 @@ def _search(text: str, lowered: bytes) -> Iterator[Secret]:
     for match in _compiled(_COOKIES).finditer(text) if applies("cookie") else ():
         for cookie in _compiled(rf"=(?P<inside>{_WORD})").finditer(text, *match.span()):
             yield from _credential_of(cookie, DOUBTFUL)
-    if _has_hint(lowered, _NAME_HINTS):
-        yield from _named(text)
+    hits = sorted(hit.start() for hint in _each_hint(_NAME_HINTS) for hit in hint.finditer(lowered))
+    yield from _named(text, hits)
 
 
-def _named(text: str) -> Iterator[Secret]:
+def _windows(hits: list[int]) -> Iterator[tuple[int, int]]:
+    """Yield the disjoint ranges of a text in which the names behind some hints stand with their separators."""
+    start = stop = 0
+    for hit in hits:
+        if hit - MAX_NAME_LENGTH > stop:
+            yield start, stop
+            start = hit - MAX_NAME_LENGTH
+        stop = hit + _SHORT_BYTES
+    yield start, stop
+
+
+def _named(text: str, hits: list[int]) -> Iterator[Secret]:
     """Yield the credentials that follow their names, as in `password=`, `"api_key": ` and `--token `."""
     start = 0
-    while name := _compiled(_NAME_WITH_SEPARATOR).search(text, start):
+    pattern = _compiled(_NAME_WITH_SEPARATOR)
+    for name in (name for window in _windows(hits) for name in pattern.finditer(text, *window)):
+        if name.start() < start:  # It is part of a value.
+            continue
         start, end = name.end(), name.end("name")
         position = PASSWORD if name[PASSWORD] else CREDENTIAL if name[CREDENTIAL] else DOUBTFUL
         words = text[max(end - 3 * MAX_NAME_LENGTH, 0) : end].replace("\\n", " ").rsplit(maxsplit=5)

@@ -137,6 +137,8 @@ def find_all(text: str, known: Collection[str] = (), position: str = "", before:
     found = list(find_secrets(text, is_strict=True))
     shape = _blanked(MASK.sub(lambda mask: "\0" * len(mask[0]), text) if "[masked:" in text else text, found)
     found += find_credentials(shape, position, before)
+    if not (found or known):
+        return found
     for value in [shape] if shape in known else islice(known, MAX_KNOWN):
         found += _copies(value, shape)
     if len(known) > MAX_KNOWN:
@@ -249,6 +251,8 @@ def mask_id(name: str, mask_of: Callable[[Secret], str] = _id_mask) -> str:
 
     A colon only joins the parts of an ID, as in `reset-password:4711`, which the application needs to get back.
     """
+    if not name:
+        return name
     found = (item for item in find_all(name) if item.kind in KINDS or not _is_part(name, item))
     return replaced(name, found, mask_of)
 
