@@ -217,8 +217,8 @@ def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_wri
     parent = os.lstat(".", dir_fd=place.directory)
     if is_regular and is_foreign and status.st_uid == parent.st_uid:  # A user's own file is all that it can expose.
         return
-    if is_regular and status.st_uid == os.geteuid() != 0 and not is_written:  # An ordinary user reads its own file.
-        return
+    if is_regular and status.st_uid == os.geteuid() != 0 and status.st_mode & stat.S_IROTH and not is_written:
+        return  # An ordinary user's file that is no secret.
     if names > 1:
         problem = "is a hard link"
     elif not is_regular:

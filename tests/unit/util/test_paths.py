@@ -249,8 +249,25 @@ def test_link_is_followed_only_if_root_or_the_caller_of_sudo_controls_it(
         assert paths.read_bytes(link) == b"secret"
 
 
+@pytest.mark.external
+@pytest.mark.usefixtures("root")
+def test_ordinary_user_reads_own_hard_link_in_tmp_unless_the_file_is_private(
+    secret: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (link := tmp_path / "link").hardlink_to(secret)
+    os.chown(link, 4711, 4711)
+    tmp_path.chmod(0o1777)
+    monkeypatch.setattr(os, "geteuid", lambda: 4711)
+    with pytest.raises(paths.UnsafePathError):
+        paths.read_bytes(link)
+    link.chmod(0o644)
+    assert paths.read_bytes(link) == b"secret"
+
+
+@pytest.mark.external
+@pytest.mark.usefixtures("root")
 def test_ordinary_user_follows_own_links_and_those_of_a_directory_owner(
-    root: None, secret: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    secret: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     user = 4711
     for name, mode, directory_owner, link_owner in (("group", 0o775, user, user), ("deploy", 0o755, OTHER, OTHER)):
