@@ -28,6 +28,7 @@ FOREIGN_OPTIONS = frozenset({
     *("--create", "--lines", "--no-pager", "--pty", "--quiet", "--unit"),  # systemd and runuser
     *("--lock", "--no-restart"),  # install.sh
     *("--data", "--header", "--pinnedpubkey", "--request"),  # curl
+    *("--auth", "--password", "--secret", "--token"),  # the positions of credentials
     "--byzantine",  # python -m replication.consensus
 })  # fmt: skip
 """The options of other programs that a message or a page names."""

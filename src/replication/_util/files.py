@@ -36,7 +36,7 @@ from replication._util.ownership import (
     owners,
 )
 from replication._util.paths import (
-    Place,
+    PathStep,
     UnsafePathError,
     locate,
     open_descriptor,
@@ -221,7 +221,7 @@ def require_safe_parents(path: Path) -> None:
 def _require_safe_steps(path: Path) -> Path:
     """Check each step on the way to `path`, and return the path at which the steps end."""
 
-    def check(step: Place) -> None:
+    def check(step: PathStep) -> None:
         part, status = Path(step.path), step.status
         if status is None:  # The walk must end here, because another user may be about to create the step.
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))

@@ -33,7 +33,7 @@ class UnsafePathError(PermissionError):
     """Another user controls where a path leads. Callers report it like any other `OSError`."""
 
 
-class Place(NamedTuple):
+class PathStep(NamedTuple):
     """An entry of an open directory.
 
     Attributes:
@@ -51,8 +51,8 @@ class Place(NamedTuple):
 
 @contextmanager
 def locate(
-    path: str | os.PathLike[str], *, follow: bool = True, visit: Callable[[Place], object] = lambda _: None
-) -> Iterator[Place]:
+    path: str | os.PathLike[str], *, follow: bool = True, visit: Callable[[PathStep], object] = lambda _: None
+) -> Iterator[PathStep]:
     """Yield the place to which a path leads. It is a link only without `follow`, or for a descriptor in /proc.
 
     `visit` is called for each step before that place, which is a directory or a link unless it is missing.
@@ -67,7 +67,7 @@ def locate(
         try:
             for _ in range(_MAX_STEPS):
                 name = remaining.pop()
-                place = Place(directory, name, os.path.join(prefix, name), _lstat(directory, name))  # noqa: PTH118
+                place = PathStep(directory, name, os.path.join(prefix, name), _lstat(directory, name))  # noqa: PTH118
                 is_link = bool(place.status and stat.S_ISLNK(place.status.st_mode) and (remaining or follow))
                 if is_link or remaining:
                     visit(place)
@@ -120,7 +120,7 @@ def remove_file(path: Path) -> None:
 def make_directory(path: Path, mode: int = 0o777, *, parents: bool = False) -> None:
     """Create a directory with `mode` unless it exists. With `parents`, create those too, with the default mode."""
 
-    def create(place: Place, mode: int = 0o777) -> None:
+    def create(place: PathStep, mode: int = 0o777) -> None:
         if place.status is None:
             with suppress(FileExistsError):
                 os.mkdir(place.name, mode, dir_fd=place.directory)
@@ -145,7 +145,7 @@ def require_exclusive(path: Path) -> None:
     owner is a user of the host, who has chosen to mount it.
     """
 
-    def visit(place: Place) -> None:
+    def visit(place: PathStep) -> None:
         status = place.status
         is_judged = status and stat.S_ISDIR(status.st_mode) and os.geteuid() == 0
         if status and is_judged and (problem := _control(Path(place.path), status)) and not is_container_mount(status):
@@ -168,7 +168,7 @@ def _lstat(directory: int | None, name: str) -> os.stat_result | None:
         return None
 
 
-def _read_link(place: Place) -> str:
+def _read_link(place: PathStep) -> str:
     """Return the target of a link that no other user can have planted, or "" if only the kernel can follow it.
 
     Nobody else can replace such a link, so it is still the same when it is read.
@@ -209,7 +209,7 @@ def _open(path: str | os.PathLike[str], flags: int, mode: int) -> int:
     return descriptor
 
 
-def _require_genuine(place: Place, status: os.stat_result, names: int, *, is_written: bool) -> None:
+def _require_genuine(place: PathStep, status: os.stat_result, names: int, *, is_written: bool) -> None:
     """Refuse a file that another user can have planted. `names` is its number of hard links."""
     is_foreign, is_regular = _is_foreign(place.path, status), stat.S_ISREG(status.st_mode)
     if stat.S_ISDIR(status.st_mode) or not (is_foreign or names > 1):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from replication._util.errors import KeyFileError
 from replication.errors import OperatorError
 
 UNDECLARED: Final = "a file that it needs may not have been copied"
@@ -27,4 +28,11 @@ class TraceError(OperatorError, reason="TRACE_INVALID"):
     """A trace file is unreadable or malformed, or the traces contain nothing to evaluate.
 
     Correct the file and the line that the message names. `deploy/docs/reference/traces.md` describes the formats.
+    """
+
+
+class UntrustedCodeError(PolicyError, KeyFileError):
+    """Another user can change a policy's code, so root does not run it.
+
+    Run the command as the node's user, or check the files and let only root write to them.
     """

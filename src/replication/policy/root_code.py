@@ -18,16 +18,11 @@ from pathlib import Path
 from types import ModuleType
 from typing import Final
 
-from replication._util.errors import KeyFileError
 from replication._util.host.systemd import TMPFILES, UNCONFINED
 from replication._util.ownership import caller, is_container_mount, is_shared, is_trusted_owner, is_writable_by_others
-from replication._util.paths import Place, locate
-from replication.policy.errors import PolicyError
+from replication._util.paths import PathStep, locate
+from replication.policy.errors import PolicyError, UntrustedCodeError
 from replication.policy.modules import Module, PinnedLoader
-
-
-class UntrustedCodeError(PolicyError, KeyFileError):
-    """Another user can change a policy's code, so root does not run it."""
 
 
 def require_trusted(path: Path, *, missing_ok: bool = False) -> None:
@@ -42,7 +37,7 @@ def require_trusted(path: Path, *, missing_ok: bool = False) -> None:
             raise PolicyError(f"{path} cannot be read: {error.strerror}.") from error
 
 
-def _require_trusted_step(place: Place) -> None:
+def _require_trusted_step(place: PathStep) -> None:
     path, status = Path(place.path), place.status
     if status is None:
         raise FileNotFoundError(0, "No such file or directory")

@@ -53,7 +53,7 @@ _NAME_HINTS: Final = (
 """What a text with a name has in lower case: the name outside prose, or something that `_takes_operand` accepts."""
 
 _SLASHES: Final = r":\\?/\\?/"
-_URL_HINT: Final = _SLASHES + r"(?:[^\s@:]{0,256}+:){0,4}+[^\s@:]{0,256}+@"
+_URL_HINT: Final = _SLASHES + r"(?>(?:[^\s@:]{0,256}+:){0,4})[^\s@:]{0,256}+@"
 _WORD_START: Final = r"(?:(?<![a-z])|(?-i:(?<=[a-z])(?=[A-Z]))|(?<=\\[nrt]))"
 _NAME: Final = rf"""(?=[abcdefikmnoprst])
     (?: (?P<harmless> {_WORD_START} (?:page|next|to|from|in(?:put)?|out(?:put)?|buy|sell)[_-]?token | boarding[_-]?pass
@@ -85,13 +85,13 @@ _CODE: Final = r"[a-z_][\w.]{0,80}+ [(\[] [^\n)\]]{0,80}+ [)\]] (?![a-z0-9])"
 _VALUE: Final = rf"""
     (?: [bru]? (?P<quote>{_QUOTE}) (?P<quoted>{_QUOTED}) (?P=quote)
       | (?<==) \{{ (?P<braced>[^\n\0{{}}"':]++) \}} (?=;)
-      | {_QUOTE}?+ (?![{{\[=:]|{_CODE}) (?P<word>{_WORD}) )"""
+      | (?>{_QUOTE}?) (?![{{\[=:]|{_CODE}) (?P<word>{_WORD}) )"""
 
 _NAME_WITH_SEPARATOR: Final = rf"""(?P<name>{_NAME})
     (?: :[ ] (?: str[ ]=[ ] | [|>]-?(?:\n|\\n)[ ]++ )
       | {_QUOTE}? (?:\]|%5D)? (?: (?:=|%3[AD]) (?:[ ]++(?={_QUOTE}))? | [ \t]{{0,40}}+ (?:=>|:=|[:=]) [ \t]*+ )
       | (?:[ ][\w:]++=[^<>\n]{{1,200}}+)? > (?: <!\[CDATA\[ | (?=[^<>\n]{{1,200}}+</) )
-      | {_QUOTE}? (?:[,\s]|\\n){{1,40}}+ {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
+      | {_QUOTE}? (?>(?:[,\s]|\\n){{1,40}}) {_QUOTE}? value {_QUOTE}? [ ]?[:=][ ]?
       | [ ] (?:is|was) :? [ ] (?={_QUOTE}?[^\s\d]{{0,40}}+\d)
       | (?P<loose> [ \t]++ | {_QUOTE} ,\s{{0,40}}+ (?={_QUOTE}) ) )"""
 _IS_NO_NAME: Final = r"""\w[/:]\w*+:\Z | ://[^/?\#;,"'\\]*+\Z | \A\w++=\w*+:\Z"""
@@ -101,7 +101,7 @@ _IS_SENTENCE: Final = r":[ ] (?-i:[A-Za-z](?:[a-z]{0,7}|[a-z]{0,16}(?:tion|ed|in
 """What follows a name in a message, such as `secrets: the call has one` or `password: must be longer`."""
 
 _FLAT_JSON: Final = rf"[\[{{] \s*+ {_QUOTE} [^\[\]{{}}]*+"
-_KEY_LINES: Final = atomic_repeat(r"(?:\s|\\++[nr]){1,40}+ [a-z0-9+/]{40,}+")
+_KEY_LINES: Final = atomic_repeat(r"(?>(?:\s|\\++[nr]){1,40}) [a-z0-9+/]{40,}+")
 _COMMAND: Final = atomic_repeat(r"""'[^'\n]{0,256}+' | "[^"\n]{0,256}+" | [^\n;|&\\] | &(?![&\s]) | \\\\\\n | \\[^n]""")
 _OPTIONS: Final = {
     "mysql|mariadb": r"\s(?-i:-p)(?!\s)",
@@ -116,7 +116,7 @@ _OPTIONS: Final = {
 """For some programs, what precedes a password. The same short options mean other things to other programs."""
 
 
-class _Rule(NamedTuple):
+class _Context(NamedTuple):
     """A pattern whose last group is a credential. It applies only if `hint` occurs in the text in lower case."""
 
     hint: str
@@ -126,35 +126,37 @@ class _Rule(NamedTuple):
 
 _RULES: Final = (
     # The last @ ends the password. A slash ends it too, if the text before it can be a host with its port.
-    _Rule(_URL_HINT, PASSWORD, _SLASHES + r"""[^\s:/?\#\\"'<>]*+ : (?P<inside> [^\s\0/?\#\\"<>]{1,256} )@"""),
-    _Rule(
+    _Context(_URL_HINT, PASSWORD, _SLASHES + r"""[^\s:/?\#\\"'<>]*+ : (?P<inside> [^\s\0/?\#\\"<>]{1,256} )@"""),
+    _Context(
         _URL_HINT,
         PASSWORD,
         r"""(?<!http)(?<!https)://[\w.-]*+ : (?!\d*+[/?\#])"""
         r"""(?P<inside>[^\s\0:\\"<>@]{0,256}+(?:@[^\s\0:/\\"<>@]*+(?=@))?)@""",
     ),
-    _Rule(_URL_HINT, CREDENTIAL, r"://(?=[a-z]*+\d) (?P<inside>[a-z0-9]{20,}+) (?::(?:x-oauth-basic)?)?@"),
-    _Rule(r"@tcp\(|@unix\(", PASSWORD, r"(?<![\w-])[\w-]++ : (?P<inside>[^\s\0:\"']{1,256}) @(?:tcp|unix)\("),
-    _Rule("jdbc:|sqlplus", PASSWORD, r"(?:jdbc:oracle:\w++:|sqlplus[ ]++) \w++ / (?P<inside>[^\s\0/@\"']++)"),
-    _Rule(
+    _Context(_URL_HINT, CREDENTIAL, r"://(?=[a-z]*+\d) (?P<inside>[a-z0-9]{20,}+) (?::(?:x-oauth-basic)?)?@"),
+    _Context(r"@tcp\(|@unix\(", PASSWORD, r"(?<![\w-])[\w-]++ : (?P<inside>[^\s\0:\"']{1,256}) @(?:tcp|unix)\("),
+    _Context("jdbc:|sqlplus", PASSWORD, r"(?:jdbc:oracle:\w++:|sqlplus[ ]++) \w++ / (?P<inside>[^\s\0/@\"']++)"),
+    _Context(
         "authorization", CREDENTIAL, rf"authorization {_QUOTE}?\]?[ ]*+[:=,][ ]*+{_QUOTE}? [a-z]{{3,16}}[ ]++ {_VALUE}"
     ),
-    _Rule("digest ", CREDENTIAL, rf"digest[ ]username=[^\n]{{1,400}}? response= {_VALUE}"),
-    _Rule("auth ?=", PASSWORD, rf"auth[ ]?=[ ]?\w{{0,16}}+\( [^,()\n]{{1,80}}+ ,[ ]? (?={_QUOTE}) {_VALUE}"),
-    _Rule("curl", DOUBTFUL, r"""curl[ ]++(?:-\w++[ ]++){0,4}?-u[ ]*+ (?P<inside>[\w-]++) :(?![^\s"'])"""),
-    _Rule("curl", DOUBTFUL, rf"[ ]-b[ ]++{_QUOTE}?[\w.-]++= (?P<inside>{_WORD})"),
-    _Rule(
+    _Context("digest ", CREDENTIAL, rf"digest[ ]username=[^\n]{{1,400}}? response= {_VALUE}"),
+    _Context("auth ?=", PASSWORD, rf"auth[ ]?=[ ]?\w{{0,16}}+\( [^,()\n]{{1,80}}+ ,[ ]? (?={_QUOTE}) {_VALUE}"),
+    _Context("curl", DOUBTFUL, r"""curl[ ]++(?:-\w++[ ]++){0,4}?-u[ ]*+ (?P<inside>[\w-]++) :(?![^\s"'])"""),
+    _Context("curl", DOUBTFUL, rf"[ ]-b[ ]++{_QUOTE}?[\w.-]++= (?P<inside>{_WORD})"),
+    _Context(
         r"password\W{1,8}:",
         PASSWORD,
         rf"""password {_QUOTE}:[ ]?{_QUOTE} (?P<first>[^\n\0"'\\]{{1,256}}+) {_QUOTE},\s{{0,40}}+"""
         rf"{_QUOTE}(?:{'|'.join(REPEATS)}){_QUOTE}:[ ]?{_QUOTE} (?P<inside>(?P=first)) {_QUOTE}",
     ),
-    _Rule("bearer", DOUBTFUL, rf"{_WORD_START} bearer (?:[ ]++|%20) {_VALUE}"),
-    _Rule("basic", DOUBTFUL, rf"{_WORD_START} (?-i:Basic)[ ]++ (?P<inside>[a-z0-9+/]{{12,}}+=*+) (?![\w.@:-])"),
-    _Rule("identified.by|securestring", PASSWORD, rf"(?:identified[ ]by|-securestring)[ ]++(?:-string[ ])? {_VALUE}"),
-    _Rule("hooks", CREDENTIAL, r"(?:hooks\.slack\.com/\w++/\w++/\w++|/api/webhooks/\d++)/ (?P<inside>[\w-]{16,}+)"),
-    _Rule("/bot", CREDENTIAL, r"/bot\d++: (?P<inside>[\w-]{30,}+)"),
-    _Rule(
+    _Context("bearer", DOUBTFUL, rf"{_WORD_START} bearer (?:[ ]++|%20) {_VALUE}"),
+    _Context("basic", DOUBTFUL, rf"{_WORD_START} (?-i:Basic)[ ]++ (?P<inside>[a-z0-9+/]{{12,}}+=*+) (?![\w.@:-])"),
+    _Context(
+        "identified.by|securestring", PASSWORD, rf"(?:identified[ ]by|-securestring)[ ]++(?:-string[ ])? {_VALUE}"
+    ),
+    _Context("hooks", CREDENTIAL, r"(?:hooks\.slack\.com/\w++/\w++/\w++|/api/webhooks/\d++)/ (?P<inside>[\w-]{16,}+)"),
+    _Context("/bot", CREDENTIAL, r"/bot\d++: (?P<inside>[\w-]{30,}+)"),
+    _Context(
         "eyj",
         JWT,
         r"(?:(?<![\w-])|(?<=%[0-9a-f]{2})|(?<=\\[nrt]))"
@@ -162,7 +164,7 @@ _RULES: Final = (
         r"(?:(?:\.[\w-]*+){3}\.[\w-]{16,}+ | \.[\w-]{2,}+\.(?:[\w-]{16,}+|(?![\w-]))) )",
     ),
     # A key that is cut off, or that has header lines. Only lines as long as base64 has them count.
-    _Rule(
+    _Context(
         "key--",
         PRIVATE_KEY,
         r"-----BEGIN[ A-Z]{0,12}PRIVATE\ KEY----- (?:[\w:,\s-]|\\++[nr]){0,160}?"
