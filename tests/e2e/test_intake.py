@@ -129,6 +129,9 @@ def test_two_replicas_cause_one_action_and_share_an_open_proposal(
         [approval] = [item for item in about(client, "twice-7") if item.approved]
         assert (report(0)["proposals"], approval.requested_by) == ([approval.id], "operator")
 
+        # A replica that still follows a proposal has no lasting slot left, and would make a brief proposal of its own.
+        used = 'acp_intake_queue_used_ratio{source="alertmanager"}'
+        until(lambda: metric(first.metrics, used) == metric(second.metrics, used) == 0)
         answers = [post(each.port, "alertmanager", group(firing("twice-8", 0.5))) for each in (first, second)]
         [waiting] = about(client, "twice-8")
         assert [(item["status"], item["proposals"]) for item in answers] == [(200, [waiting.id])] * 2
