@@ -7,12 +7,14 @@ from functools import partial
 from typing import Any, NamedTuple
 
 import pytest
-from tests.support.enforcer.permits import RunningSidecar, fill_slots
+from tests.support.enforcer.permits import RunningSidecar, fill_slots, has_head
 from tests.typescript.project import Node, call
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import ReplicationError
 from agent_consensus.formats.messages import from_messages
+from replication._util.codec import decode
+from replication.protocol.schema.tool_calls.permits import Permit
 
 pytestmark = pytest.mark.cluster
 
@@ -67,10 +69,14 @@ ONLY_IN_PYTHON = {
 """The documented exceptions. The TypeScript client refuses these arguments, and the Python client encodes them."""
 
 
-def judged(permit_text: str) -> dict[str, Any]:
-    """Return what the voters signed, without the ID and the time of the call."""
-    request = json.loads(permit_text)["request"]
-    return {name: request.get(name) for name in ("agent", "tool", "arguments", "context", "transcript")}
+def judged(permit_text: str, case: Case, sidecar: RunningSidecar) -> tuple[object, ...]:
+    """Return what the voters signed, without the ID and the time of the call. Each call salts its transcript."""
+    request = decode(permit_text.encode(), Permit).request
+    if (messages := (case.options or {}).get("messages")) is None:
+        assert not request.transcript
+    else:
+        assert has_head(sidecar.directory, request, from_messages(messages).head)
+    return request.agent, request.tool, bytes(request.arguments), bytes(request.context)
 
 
 @pytest.fixture(scope="module")
@@ -87,14 +93,14 @@ def results(node: Node, token: str) -> dict[str, Any]:
 
 @pytest.mark.parametrize("name", CASES)
 def test_clients_get_same_outcome_and_voters_judge_same_values(
-    node: Node, token: str, results: dict[str, Any], name: str
+    node: Node, sidecar: RunningSidecar, token: str, results: dict[str, Any], name: str
 ) -> None:
     case, result = CASES[name], results[name]
     assert result.get("code", "allowed") == case.code
     permits = PermitClient(node.address, token)
     request = partial(permits.permit, case.agent, "pay", json.loads(case.text), wait=False, **case.options or {})
     if case.code == "allowed":
-        assert judged(request().text) == judged(result["text"])
+        assert judged(request().text, case, sidecar) == judged(result["text"], case, sidecar)
         assert result["arguments"] == json.loads(case.text)
     else:
         with pytest.raises(ReplicationError) as raised:

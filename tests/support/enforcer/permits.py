@@ -6,7 +6,7 @@ import asyncio
 import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ from replication.admin.enrollment.provision import configure
 from replication.api.messages.voting import ProposalInfo
 from replication.enforcer.gate.gate import Gate
 from replication.enforcer.permits.enforcer import PermitEnforcer
+from replication.enforcer.permits.store import STORE_FILE, CallStore
 from replication.enforcer.sidecar.tokens import TokenStore
 from replication.errors import PermitDeniedError, PermitPendingError
 from replication.node.setup.config import PermitSettings
@@ -36,6 +37,7 @@ from replication.protocol.schema.tool_calls.permits import (
     PermitVerdict,
     SignedVerdicts,
     VerdictValue,
+    is_head_of,
 )
 
 RULES = """\
@@ -177,6 +179,12 @@ def running_sidecar(cluster: Cluster | Path, *options: str, address: str = "") -
     finally:
         process.terminate()
         process.wait(30)
+
+
+def has_head(directory: Path, request: PermitRequest, head: str) -> bool:
+    """Return whether a request of the sidecar in `directory` has the salted form of a transcript's head."""
+    with closing(CallStore(directory / STORE_FILE)) as store:
+        return request.transcript != head and is_head_of(request, head, store.mask_key())
 
 
 def fill_slots(permits: PermitClient, agent: str, at_once: int = 20) -> None:

@@ -20,6 +20,7 @@ from msgspec import json as msgspec_json
 from tests.support.enforcer.permits import (
     RunningSidecar,
     approvers_decide,
+    has_head,
     local_enforcer,
     request_for,
     running_sidecar,
@@ -121,7 +122,8 @@ def test_permit_with_growing_conversation_sends_each_entry_once_to_voters_that_r
     transcripts = [from_messages(messages, TOOLS) for messages in conversations]
     for messages, expected in zip(conversations, transcripts, strict=True):
         permit = signed_form(client.permit("agent-1", "pay", {}, messages=messages, tools=TOOLS))
-        assert (permit.request.transcript, seen_in(permit)) == (expected.head, {describe(expected)})
+        assert has_head(cluster.directory, permit.request, expected.head)
+        assert seen_in(permit) == {describe(expected)}
     asyncio.run(admit_in_this_process(transcripts))
     assert list(uploaded.values()) == [expected.size + len(expected)] * 3
 
@@ -155,7 +157,7 @@ def test_pending_call_retried_with_longer_transcript_keeps_its_request(cluster: 
     cluster.restart_sidecar()
     permit = cluster.permits().permit("agent-3", "review", {}, conversation="c", messages=conversation("wait", 3))
     assert len(proposals) == 1
-    assert signed_form(permit).request.transcript == from_messages(conversation("wait", 1)).head
+    assert has_head(cluster.directory, signed_form(permit).request, from_messages(conversation("wait", 1)).head)
 
 
 def test_denied_call_retried_with_longer_transcript_stays_denied_without_evaluation(client: PermitClient) -> None:
