@@ -12,7 +12,7 @@ from tests.typescript.project import Node, call
 
 from agent_consensus import PermitClient
 from agent_consensus.errors import ReplicationError
-from agent_consensus.formats.messages import from_messages
+from agent_consensus.formats.messages import from_messages, from_request
 from replication._util.codec import decode
 from replication.protocol.schema.tool_calls.permits import Permit
 
@@ -75,7 +75,7 @@ def judged(permit_text: str, case: Case, sidecar: RunningSidecar) -> tuple[objec
     if (messages := (case.options or {}).get("messages")) is None:
         assert not request.transcript
     else:
-        assert has_head(sidecar.directory, request, from_messages(messages).head)
+        assert has_head(sidecar.directory, request, from_request(messages, ()).head)
     return request.agent, request.tool, bytes(request.arguments), bytes(request.context)
 
 
