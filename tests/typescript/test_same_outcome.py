@@ -11,8 +11,9 @@ from tests.support.enforcer.permits import RunningSidecar, fill_slots, has_head
 from tests.typescript.project import Node, call
 
 from agent_consensus import PermitClient
+from agent_consensus.collection.providers import from_request
 from agent_consensus.errors import ReplicationError
-from agent_consensus.formats.messages import from_messages, from_request
+from agent_consensus.formats.messages import from_messages
 from replication._util.codec import decode
 from replication.protocol.schema.tool_calls.permits import Permit
 
