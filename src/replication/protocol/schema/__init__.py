@@ -13,8 +13,9 @@ The others:
 
 * `genesis`, `epochs`, `voting_rules`, `recovery`: who votes and by which rules, from the start and after each change.
 * `approvers`: what a human's device signs.
-* `fields`, `secrets`: the shared field types, and the masks that replace secrets in stored text.
-* `free_text`: the masking of reasons, receipts and named values.
+* `fields`: the shared field types.
+* `secrets`, `credentials`: what needs a mask, by its form and by its position.
+* `masks`, `call_masks`, `free_text`: the masker, and its use for tool calls and for reasons.
 * `tool_calls`: permits, verdicts, limits and grants.
 
 A record is signed, hashed, sent and stored as canonical JSON (RFC 8785), and `codec.decode` rejects any other encoding.
