@@ -120,7 +120,8 @@ from agent_consensus.errors import PermitDeniedError
 client = PermitClient()
 for _ in range(2):
     try:
-        client.permit({AGENT!r}, "credit", {{}}, messages=[{{"role": "user", "content": "Refund me."}}], wait=False)
+        messages = [{{"role": "user", "content": "Refund me."}}]
+        client.permit({AGENT!r}, "credit", {{"amount": 5}}, messages=messages, wait=False)
         print("allowed")
     except PermitDeniedError:
         print("denied")
