@@ -24,7 +24,7 @@ _CONTAINER_MARKS: Final = ("/.dockerenv", "/run/.containerenv", "/run/secrets/ku
 
 
 def caller() -> tuple[int, int]:
-    """Return the user and group IDs of whoever has run sudo, or without sudo those of this process."""
+    """Return the user and group IDs of the caller of sudo, or without sudo those of this process."""
     uid, gid = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
     return (int(uid), int(gid)) if uid.isdecimal() and gid.isdecimal() else (os.geteuid(), os.getegid())
 

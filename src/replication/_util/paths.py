@@ -218,7 +218,7 @@ def _require_genuine(place: PathStep, status: os.stat_result, names: int, *, is_
     if is_regular and is_foreign and status.st_uid == parent.st_uid:  # A user's own file is all that it can expose.
         return
     if is_regular and status.st_uid == os.geteuid() != 0 and status.st_mode & stat.S_IROTH and not is_written:
-        return  # An ordinary user's file that is no secret.
+        return  # An ordinary user's file that everyone may read.
     if names > 1:
         problem = "is a hard link"
     elif not is_regular:

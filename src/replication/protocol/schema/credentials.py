@@ -186,7 +186,7 @@ _NO_CREDENTIAL: Final = r"""
 _IS_ORDINARY: Final = r"""
     .{0,7} | (?-i:[A-Za-z][a-z_-]{0,18} | [A-Z]++-\d{1,8} | [a-z0-9_/-]++\.[a-z]{2,4}) | \d{1,11}(?:/.*)?
     | [\w.-]++=[^=].* | 0x[0-9a-f]{40} | .*\s.*"""
-"""What is no credential in a `DOUBTFUL` position: a word, a ticket, a file, a number, a setting or a wallet."""
+"""The ordinary values in a `DOUBTFUL` position: a word, a ticket, a file, a number, a setting or a wallet."""
 
 _IS_ADDRESS: Final = r"""
     :// | @(?!\d++\.)[\w-]++(?:\.[\w-]++)*?\.[a-z]{2,24}(?![\w-]) | \A(?:~|\.\.?)?/(?-i:[a-z._-]++(?:/|\Z)|\Z)
