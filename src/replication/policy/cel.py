@@ -3,7 +3,8 @@
 They are written in the Common Expression Language (CEL), and a native library, called the *engine* here, runs them.
 `Expression` wraps the engine for the rules and limits in `policy.file`. It rejects a misspelled variable or function
 when the file is loaded, and shortens the engine's errors. It also answers questions that the engine cannot, such as
-which arguments an expression may read, by looking at the expression's tokens.
+which arguments an expression may read, by looking at the expression's tokens. The engine runs the text that
+`cel_corrections` makes of an expression.
 
 The input can come from an attacker. The length of an expression bounds its cost only if it `is_linear`, so all other
 expressions run in a worker process, which has a time limit.
@@ -11,9 +12,11 @@ expressions run in a worker process, which has a time limit.
 
 from __future__ import annotations
 
+import logging
 import re
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, cached_property
 from importlib import import_module
@@ -24,6 +27,8 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
+from replication.policy.cel_corrections import FUNCTIONS, DeferredErrors, corrected
+from replication.policy.cel_syntax import MACROS, calls_in, outline, tokens_in
 from replication.protocol.schema.masks import mask_text
 
 if TYPE_CHECKING:
@@ -83,14 +88,12 @@ PROPOSAL_VARIABLES: Final = (
 )
 """The variables of the rules about proposals. Each is the `ProposalInput` field of the same name."""
 
-_TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "uint")
-MACROS: Final = ("all", "exists", "exists_one", "map", "filter")
-"""The macros that bind a loop variable."""
+_TYPES: Final = ("bool", "bytes", "double", "int", "list", "map", "null_type", "string", "type", "uint")
 
 _FUNCTIONS: Final = (
     *("bytes", "contains", "double", "duration", "endsWith", "int", "matches", "size", "startsWith", "string"),
     *("timestamp", "type", "uint", "getDate", "getDayOfMonth", "getDayOfWeek", "getDayOfYear", "getFullYear"),
-    *("getHours", "getMilliseconds", "getMinutes", "getMonth", "getSeconds"),
+    *("getHours", "getMilliseconds", "getMinutes", "getMonth", "getSeconds", "bool", "dyn"),
 )
 _LINEAR: Final = frozenset((
     "_&&_", "_||_", "!_", "_?_:_", "_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in", "_[_]",
@@ -111,18 +114,8 @@ _FIRST_LOOP: Final = re.compile(rf"(?:! |size \( )*(evidence(?: \. \w+)*) {_LOOP
 It is applied to the tokens joined by spaces. In `evidence . calls . all ( ...`, it captures `evidence . calls`.
 """
 
-_UNDEFINED: Final = re.compile(r"Undefined variable or function: '(\w+)'")
-_TOKEN: Final = re.compile(
-    r"""
-    //[^\n]*
-    | (?P<text> (?: [bB]?[rR] | [rR][bB] ) (?: \"{3}[\s\S]*?\"{3} | '{3}[\s\S]*?'{3} | "[^"\n]*" | '[^'\n]*' )
-      | [bB]? (?: \"{3}(?:\\[\s\S]|[^\\])*?\"{3} | '{3}(?:\\[\s\S]|[^\\])*?'{3}
-      | "(?:\\.|[^"\\\n])*" | '(?:\\.|[^'\\\n])*' ) )
-    | (?P<word> [^\W\d]\w* )
-    | (?P<sign> \S )
-    """,
-    re.VERBOSE,
-)
+_UNDEFINED: Final = re.compile(r"(?:Undefined variable or function:|Function(?=.*failed: TypeError)) '_?(\w+)'")
+_FAILED: Final = re.compile(r"^Function '_?(\w+)' error: Python function call failed: \w+: ")
 _MAX_LOGGED: Final = 200
 
 
@@ -150,18 +143,24 @@ class Expression:
         self._scope = scope
         names = [variable.name for variable in scope]
         try:
-            self._program: cel.Program = _engine().compile(source)
+            written: cel.Program = _engine().compile(source)
+            self._program: cel.Program = _engine().compile(corrected(source))
         except BaseException as error:
             _translate(error)
-        bound = _loop_variables(_tokens(source))
-        for name in self._program.variables():
+        for call in calls_in(source):
+            if call.name[0] == "matches" and [t.lastgroup for last in call.arguments[-1:] for t in last] != ["text"]:
+                raise ExpressionError(
+                    "the pattern of matches() must be a string literal, so that evidence is never used as a pattern"
+                )
+        bound = _loop_variables(source)
+        for name in written.variables():
             if name not in names and name not in _TYPES and name not in bound:
                 hint = f"an argument is args.{name}, and " if "args" in names else ""
                 raise ExpressionError(f"unknown variable {name!r:.80}; {hint}the variables are {', '.join(names)}")
-        for name in self._program.functions():
-            if name[0].isalpha() and name not in _FUNCTIONS:
+        for name in written.functions():
+            if name.isidentifier() and name not in _FUNCTIONS:
                 raise ExpressionError(f"unknown function {name!r:.80}; {did_you_mean(name, _FUNCTIONS)}")
-        self.is_linear = _LINEAR.issuperset(self._program.functions())
+        self.is_linear = _LINEAR.issuperset(written.functions())
         # Search the raw text, including strings and comments. An extra name only costs time, whereas a missed name
         # would skip a rule.
         self.variables = frozenset(name for name in names if name in source)
@@ -171,7 +170,20 @@ class Expression:
         try:
             return self._program.execute(context)
         except BaseException as error:
+            if isinstance(error, Exception) and self._deferring is not None:
+                for name, function in DeferredErrors().functions.items():
+                    context.add_function(name, function)
+                with suppress(Exception):  # The first error has the better message.
+                    return self._deferring.execute(context)
             _translate(error)
+
+    @cached_property
+    def _deferring(self) -> cel.Program | None:
+        """The slower program in which a later item of `all` or `exists` can outweigh an error, if there is one."""
+        text = corrected(self.source, defers_errors=True)
+        with suppress(ValueError):  # The additions can exceed the parser's depth.
+            return None if text == corrected(self.source) else cast("cel.Program", _engine().compile(text))
+        return None
 
     def is_true(self, context: cel.Context) -> bool:
         """Return the value of the condition.
@@ -198,7 +210,7 @@ class Expression:
 
         They are cached, because `may_read` runs for each opaque value, and a call can have thousands.
         """
-        text = " ".join(_tokens(self.source))
+        text = outline(self.source)
         return {
             name: {tuple(found.split(" . ")) for found in re.findall(rf"\b{name}\b(?: \. \w+\b(?! \())*", text)}
             for name in self.variables
@@ -238,11 +250,11 @@ class Expression:
 
         The value is None if a suppressed error cannot be ruled out.
         """
-        tokens = [match for match in _TOKEN.finditer(self.source) if match.lastgroup is not None]
+        tokens = tokens_in(self.source)
         if spans := _operands([token.group() for token in tokens]):
             sources = (self.source[tokens[first].start() : tokens[last].end()] for first, last in spans)
             return [Expression(source, self._scope) for source in sources]
-        text = " ".join(_tokens(self.source))
+        text = outline(self.source)
         if _MAY_HIDE_ERRORS.search(text) is None:
             return []
         # Loop iterations cannot be evaluated separately. If the loop's list is missing, the loop hides no error. If the
@@ -257,6 +269,7 @@ def _engine() -> ModuleType:
 
     An empty module stands in for the unused `cel.cli`, which would take most of the import time.
     """
+    logging.getLogger("cel").disabled = True  # It would repeat every error of our functions.
     placeholder = ModuleType("cel.cli")
     sys.modules.setdefault("cel.cli", placeholder)
     try:
@@ -269,7 +282,7 @@ def _engine() -> ModuleType:
 def bind(variables: Mapping[str, object]) -> cel.Context:
     """Convert the values of variables for the engine, raising `ExpressionError` if CEL cannot represent one."""
     try:
-        return cast("cel.Context", _engine().Context(dict(variables)))
+        return cast("cel.Context", _engine().Context(dict(variables), FUNCTIONS))
     except Exception as error:
         raise ExpressionError(short_text(error)) from error
 
@@ -301,6 +314,7 @@ def _translate(error: BaseException) -> NoReturn:
     if (undefined := _UNDEFINED.match(text)) is not None:
         # Names were checked when the rule was loaded: the function is not defined for this type.
         text = f"{undefined[1]}() is not defined for a value of this type"
+    text = _FAILED.sub(r"Function '\1' error: ", text)
     if text.startswith("No such overload"):
         text = "an operation is not defined for values of these types"
     _, marker, first = text.partition("ERROR: <input>:")
@@ -309,43 +323,20 @@ def _translate(error: BaseException) -> NoReturn:
     raise ExpressionError(short_text(text, quoted=False)) from error
 
 
-def _tokens(source: str) -> list[str]:
-    """Return the tokens of a valid CEL expression, with each string literal replaced by a single quote mark."""
-    return ['"' if is_string else token for token, is_string in tokens_with_strings(source)]
-
-
-def tokens_with_strings(source: str) -> list[tuple[str, bool]]:
-    """Return the tokens of a valid CEL expression, each with whether it is a string literal."""
-    return [(match.group(), match.lastgroup == "text") for match in _TOKEN.finditer(source) if match.lastgroup]
-
-
 def has_unconverted_arithmetic(source: str) -> bool:
     """Return whether a CEL expression does arithmetic on its input without calling `int()` or `double()` first.
 
     Such arithmetic fails for some values: canonical JSON turns 1.0 into 1, and CEL does not mix integers and doubles.
     """
-    tokens = _tokens(source)
-    number = rf"\b(?:{'|'.join(('evidence', 'args', 'context', *_loop_variables(tokens)))})(?: \. \w+| \[[^\]]*\])*"
+    number = rf"\b(?:{'|'.join(('evidence', 'args', 'context', *_loop_variables(source)))})(?: \. \w+| \[[^\]]*\])*"
     right_operand = rf"(?<=[\w)\]]) [-+*/%] {number}(?! \()"
     left_operand = rf'{number} [-+*/%] (?!")'
-    return re.search(f"{right_operand}|{left_operand}", " ".join(tokens)) is not None
+    return re.search(f"{right_operand}|{left_operand}", outline(source)) is not None
 
 
-def _loop_variables(tokens: list[str]) -> set[str]:
-    """Return the variable names that the macros of an expression bind.
-
-    Raises:
-        ExpressionError: The pattern of a `matches()` call is not a string literal.
-    """
-    bound = set()
-    for macro, parenthesis, name, comma in zip(tokens, tokens[1:], tokens[2:], tokens[3:], strict=False):
-        if macro in MACROS and (parenthesis, comma) == ("(", ","):
-            bound.add(name)
-        if macro == "matches" and parenthesis == "(" and (name, comma) != ('"', ")"):
-            raise ExpressionError(
-                "the pattern of matches() must be a string literal, so that evidence is never used as a pattern"
-            )
-    return bound
+def _loop_variables(source: str) -> set[str]:
+    """Return the variable names that the macros of an expression bind."""
+    return {call.arguments[0][0][0] for call in calls_in(source) if call.is_loop}
 
 
 def short_text(value: object, quoted: bool = True) -> str:

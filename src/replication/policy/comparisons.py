@@ -1,4 +1,4 @@
-"""Finds the string literals with which a CEL expression compares its input. The engine has no syntax tree to offer."""
+"""Finds the string literals with which a CEL expression compares its input."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from replication.policy.cel import MACROS, Expression, bind, tokens_with_strings
+from replication.policy.cel import Expression, bind
+from replication.policy.cel_syntax import MACROS, tokens_in
 
 # The patterns apply to tokens that are joined by spaces, in which the string literal number 3 is `"3`.
 _PATH: Final = r"(?P<path>\w+(?: \. \w+| \[ \d \])*)"
@@ -62,10 +63,10 @@ def comparisons_in(source: str) -> Iterator[LiteralComparison]:
 def _normalized(source: str, strings: list[str]) -> str:
     """Return an expression in the form that the patterns expect, and append its string literals to `strings`."""
     tokens = []
-    for token, is_string in tokens_with_strings(source):
-        tokens.append(f'"{len(strings)}' if is_string else token)
-        if is_string:
-            strings.append(str(Expression(token).value(bind({}))))
+    for token in tokens_in(source):
+        tokens.append(f'"{len(strings)}' if token.lastgroup == "text" else token[0])
+        if token.lastgroup == "text":
+            strings.append(str(Expression(token[0]).value(bind({}))))
 
     def as_field(index: re.Match[str]) -> str:
         key = strings[int(index[1])]

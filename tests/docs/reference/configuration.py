@@ -11,7 +11,7 @@ from msgspec import inspect
 from tests.docs.reference.markdown import describe, link, prose, table
 
 from replication.node.setup.config import NodeConfig
-from replication.policy import cel
+from replication.policy import cel, cel_syntax
 from replication.policy.file.format import PolicyFile
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.notify.settings import EventType, NotifySettings
@@ -175,4 +175,27 @@ def render_policy_variables() -> Iterator[str]:
         yield table(("Variable", "Type", "Description"), rows)
     yield "## Functions and macros"
     yield f"Functions: {', '.join(f'`{name}`' for name in sorted(cel._FUNCTIONS))}."
-    yield f"Macros: {', '.join(f'`{name}`' for name in sorted(('has', *cel.MACROS)))}."
+    yield f"Macros: {', '.join(f'`{name}`' for name in sorted(('has', *cel_syntax.MACROS)))}."
+    yield (
+        "They follow the [language definition](https://github.com/google/cel-spec/blob/master/doc/langdef.md). "
+        "`size()` counts characters. `getHours()` and its relatives use UTC, or a zone such as "
+        '`getHours("Europe/Paris")`. The pattern of `matches()` must be a string literal in '
+        "[RE2's syntax](https://github.com/google/re2/wiki/Syntax), in which `\\w`, `\\d`, `\\s` and `\\b` "
+        "know only ASCII, and `\\pL` is a letter of any script."
+    )
+    yield "## Operators"
+    yield "The operators differ from the definition in these cases:"
+    yield table(
+        ("Expression", "Result", "Write instead"),
+        [
+            ("`duration + timestamp`", "An error", "`timestamp + duration`"),
+            ("A `double` as an index or a map's key", "An error", "`int(index)`"),
+            ("A `uint` in a map with `int` keys, or the reverse", "The key is not found", "One type for both"),
+            ("A field in backquotes", "An error when the rule loads", '`args["content-type"]`'),
+        ],
+    )
+    yield (
+        "Five expressions have a value, although the definition makes them errors: `-` before a boolean or the "
+        "smallest `int`, `list + map`, a map with a repeated key, and a duration of over 292 years that arithmetic "
+        "produces."
+    )
