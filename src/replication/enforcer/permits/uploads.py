@@ -23,6 +23,7 @@ from typing import Final
 from msgspec import json
 
 from agent_consensus.formats.transcripts import Transcript
+from replication._util.bounded import remember
 from replication._util.ratelimit import RateLimiter
 from replication.protocol.schema.fields import MAX_ITEMS
 from replication.protocol.schema.tool_calls.permits import PermitRequest
@@ -215,9 +216,7 @@ class Uploads:
             self._sent[key] = self._resends
         else:  # An empty upload ends the voter's wait.
             return _Upload(offer.request, transcript.head, iter(()), memoryview(b""))
-        self._sent.move_to_end(key)
-        if len(self._sent) > MAX_SENT_HEADS:
-            self._sent.popitem(last=False)
+        remember(self._sent, key, self._sent.pop(key), MAX_SENT_HEADS)  # The head becomes the newest.
         lines = (_encode(entry) + b"\n" for entry in transcript.since(len(base)))
         return _Upload(offer.request, base.head, lines, memoryview(next(lines, b"")))
 

@@ -6,9 +6,11 @@ It also covers sub-agents, so the lookup checks the agent's name and the name of
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
 from agent_consensus.formats.names import lineage
+from replication._util.bounded import remember
 from replication.node.core.state_machine import Core
 from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.status_list import StatusList
@@ -28,7 +30,7 @@ class RestrictionLookup:
 
     def __init__(self, core: Core) -> None:
         self._core = core
-        self._cache: dict[tuple[str, str], list[tuple[str, Restriction]]] = {}
+        self._cache = OrderedDict[tuple[str, str], list[tuple[str, Restriction]]]()
         """The proposal IDs and restrictions that reach one name, by status list root and name."""
 
     def __call__(self, agent: str, tool: str) -> tuple[VerdictValue, str] | None:
@@ -53,9 +55,7 @@ class RestrictionLookup:
         key = status_list.root, name
         restrictions = self._cache.get(key)
         if restrictions is None:
-            if len(self._cache) >= MAX_CACHED_NAMES:
-                self._cache.clear()
             holds = status_list.reaching(name)
             restrictions = [(hold.proposal_id, hold.restriction) for hold in holds if hold.restriction is not None]
-            self._cache[key] = restrictions
+            remember(self._cache, key, restrictions, MAX_CACHED_NAMES)
         return restrictions
