@@ -19,12 +19,12 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 from msgspec import DecodeError, structs
 from msgspec.json import Decoder, Encoder
 
+from replication._util.host.proc import stat_fields
 from replication._util.tasks import wait_at_most
 from replication.policy.engine import WorkerInput, lost_evaluation
 from replication.policy.result import Evaluation
@@ -111,10 +111,8 @@ class WorkerPipe(asyncio.SubprocessProtocol):
     @property
     def cpu_seconds(self) -> float:
         """The CPU time that the process has used so far, or 0 if it is not running."""
-        with suppress(OSError):
-            fields = Path(f"/proc/{self._transport.get_pid()}/stat").read_text().rpartition(")")[2].split()
-            return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")  # user and system time, proc(5)
-        return 0.0
+        ticks = stat_fields(self._transport.get_pid(), 13)[11:]  # User and system time.
+        return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
 
     async def stop(self) -> None:
         """End the process. The evaluations that are still running are lost."""

@@ -19,6 +19,7 @@ from itertools import product
 from typing import Final
 
 from replication._util.grouping import group_by_key
+from replication._util.host.proc import read_proc, stat_fields
 
 KILL_SECONDS: Final = 2.0
 """The longest wait for killed processes to disappear. One can belong to another user, or be stuck in the kernel."""
@@ -48,15 +49,8 @@ else:
         return map(int, filter(str.isdigit, os.listdir("/proc")))  # noqa: PTH208  # pathlib is several times slower.
 
     def _parent(pid: int) -> int:
-        fields = _read_proc(pid, "stat").rpartition(b") ")[2].split(b" ", 2)  # The name can contain any byte.
-        return int(fields[1]) if fields[0] else 0
-
-
-def _read_proc(pid: int, name: str) -> bytes:
-    """Return a file of a process in /proc, or nothing if the process has exited or is hidden from this one."""
-    with suppress(OSError), open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:  # noqa: PTH123
-        return file.read()
-    return b""
+        fields = stat_fields(pid, 2)
+        return int(fields[1]) if fields else 0
 
 
 class ProcessTable:
@@ -78,7 +72,7 @@ class ProcessTable:
     @cached_property
     def own_children(self) -> dict[int, set[bytes]]:
         """The children of this process, each with the `NAME=value` entries of its environment if /proc has them."""
-        return {pid: set(_read_proc(pid, "environ").split(b"\0")) for pid in self.children.get(os.getpid(), ())}
+        return {pid: set(read_proc(pid, "environ").split(b"\0")) for pid in self.children.get(os.getpid(), ())}
 
     def family(self, sessions: Iterable[int]) -> list[int]:
         """Return the members of the sessions, followed by the members of all sessions that their descendants began."""

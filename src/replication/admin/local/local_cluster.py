@@ -24,6 +24,7 @@ from agent_consensus._discovery import SOCKET_FILE
 from replication._util.addresses import UNIX
 from replication._util.files import write_file
 from replication._util.host.linux import PR_SET_PDEATHSIG
+from replication._util.host.proc import read_proc, stat_fields
 from replication._util.paths import claim_directory, open_file, read_bytes, remove_file
 from replication.errors import OperatorError
 from replication.node.setup.directory import NodeDirectory, read_pid
@@ -56,15 +57,7 @@ def remove_stale_pid_file(node_dir: Path) -> None:
 
 def is_node_of(pid: int, node_dir: Path) -> bool:
     """Return whether a PID belongs to a live process that was started as the node of `node_dir`."""
-    return _has_node_dir_argument(_command_line(pid), pid, node_dir)
-
-
-def _command_line(pid: int) -> bytes:
-    """Return the command line of a process, or empty bytes if the process is exiting or has exited."""
-    try:
-        return Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return b""
+    return _has_node_dir_argument(read_proc(pid, "cmdline"), pid, node_dir)
 
 
 def _has_node_dir_argument(command_line: bytes, pid: int, node_dir: Path) -> bool:
@@ -83,12 +76,10 @@ def _has_ended(pid: int, node_dir: Path) -> bool:
 
     A zombie counts as exited. A process that is still exiting does not, although its command line is already empty.
     """
-    try:
-        state = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8", errors="replace").rpartition(")")[2].split()[0]
-    except (OSError, IndexError):
+    if stat_fields(pid, 1) in ([], [b"Z"], [b"X"]):
         return True
-    command_line = _command_line(pid)
-    return state in ("Z", "X") or (bool(command_line) and not _has_node_dir_argument(command_line, pid, node_dir))
+    command_line = read_proc(pid, "cmdline")
+    return bool(command_line) and not _has_node_dir_argument(command_line, pid, node_dir)
 
 
 def stop_pids(

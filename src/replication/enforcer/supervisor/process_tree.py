@@ -32,20 +32,22 @@ import re
 import signal
 import subprocess
 import time
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
 
+from replication._util.grouping import group_by_key
 from replication._util.host.linux import (
     CLONE_NEWNS,
     KEYCTL_JOIN_SESSION_KEYRING,
+    PR_SET_CHILD_SUBREAPER,
     PR_SET_NO_NEW_PRIVS,
     PR_SET_PDEATHSIG,
     SYS_KEYCTL,
 )
+from replication._util.host.proc import read_proc, stat_fields
 from replication.enforcer.supervisor.cgroup import Cgroup
 from replication.enforcer.supervisor.terminal import Terminal
 from replication.errors import CallerError
@@ -65,7 +67,6 @@ PAUSE_SECONDS: Final = 0.1
 STOP_SECONDS: Final = 1.0
 """The total time for which a suspension waits for parents to stop before their children. A program can use it up."""
 
-_PR_SET_CHILD_SUBREAPER: Final = 36
 _CLONE_NEWPID: Final = 0x20000000
 _MS_NOSUID_NODEV_NOEXEC: Final = 0xE
 _MS_REC_SLAVE: Final = 0x84000
@@ -356,7 +357,7 @@ class ProcessTree:
 
 
 def _adopt_orphans() -> None:
-    if _libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+    if _libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
         raise OSError(
             ctypes.get_errno(), "cannot become a child subreaper, which is required to track orphaned processes"
         )
@@ -392,9 +393,8 @@ def _stop_parents_first() -> None:
             with suppress(PermissionError, ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
         for pid in generations[depth]:
-            with suppress(OSError):  # The process has exited.
-                while time.monotonic() < deadline and _NOT_STOPPED.search(Path(f"/proc/{pid}/status").read_bytes()):
-                    time.sleep(0.001)
+            while time.monotonic() < deadline and _NOT_STOPPED.search(read_proc(pid, "status")):
+                time.sleep(0.001)
         depth += 1
 
 
@@ -416,16 +416,9 @@ def descendants() -> list[int]:
 
 def _generations() -> list[list[int]]:
     """Return the PIDs of this process's children, then those of its grandchildren, and so on."""
-    children = defaultdict[int, list[int]](list)
     # pathlib is five times slower, and the scan must keep up with a process that forks rapidly.
-    for pid in filter(str.isdigit, os.listdir("/proc")):  # noqa: PTH208
-        try:
-            with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123
-                fields = file.read(1024).rpartition(b") ")[2]  # Skip the process name, which can contain any byte.
-        except OSError:
-            continue  # The process has exited.
-        if fields:
-            children[int(fields.split(b" ", 2)[1])].append(int(pid))
+    pids = map(int, filter(str.isdigit, os.listdir("/proc")))  # noqa: PTH208
+    children = group_by_key((int(fields[1]), pid) for pid in pids if (fields := stat_fields(pid, 2)))
     generations = [[os.getpid()]]
     while generation := [pid for parent in generations[-1] for pid in children.pop(parent, [])]:
         generations.append(generation)
