@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, Literal, NamedTuple
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
 
 class MetricDescription(NamedTuple):
@@ -16,6 +19,14 @@ class MetricDescription(NamedTuple):
     """
 
     name: str
-    type: str
+    type: Literal["counter", "gauge", "histogram"]
     labels: tuple[str, ...]
     help: str
+
+    def family(self, samples: Mapping[Any, float]) -> CounterMetricFamily | GaugeMetricFamily:
+        """Return a counter or a gauge for one scrape. `samples` has its value for each tuple of label values."""
+        kind = CounterMetricFamily if self.type == "counter" else GaugeMetricFamily
+        family = kind(self.name, self.help, labels=self.labels)
+        for labels, value in samples.items():
+            family.add_metric(labels, value)
+        return family

@@ -34,7 +34,6 @@ from replication.node.metrics.exporter import (
     not_ready_reason,
 )
 from replication.node.metrics.hold_counts import HoldCounts
-from replication.node.runtime.counters import MetricType
 from replication.protocol.schema.status_list import Hold, PendingAction, StatusList
 
 LIVEZ = b"GET /livez HTTP/1.0\r\n\r\n"
@@ -175,9 +174,7 @@ def test_scrape_exports_exactly_the_described_metrics(listener: ServedHttp) -> N
     descriptions = list(NODE_METRICS)
     for family in (*ProcessCollector(registry=None).collect(), *PlatformCollector(registry=None).collect()):
         sample = family.samples[0]
-        descriptions.append(
-            MetricDescription(sample.name, MetricType(family.type), tuple(sample.labels), family.documentation)
-        )
+        descriptions.append(MetricDescription(sample.name, family.type, tuple(sample.labels), family.documentation))
     assert sorted(re.findall(r"^# TYPE (\S+) (\S+)$", text, re.MULTILINE)) == sorted(
         (description.name, description.type) for description in descriptions
     )

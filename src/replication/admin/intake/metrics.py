@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from replication._util.metrics import MetricDescription
@@ -83,8 +83,4 @@ class IntakeMetrics(Collector):
             {(): is_renewal_failing()},
         )
         for metric, values in zip(METRICS, samples, strict=True):
-            kind = CounterMetricFamily if metric.type == "counter" else GaugeMetricFamily
-            family = kind(metric.name, metric.help, labels=metric.labels)
-            for labels, value in values.items():
-                family.add_metric(labels, value)
-            yield family
+            yield metric.family(values)

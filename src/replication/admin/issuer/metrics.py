@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
 from replication._util.metrics import MetricDescription
@@ -38,9 +38,6 @@ class IssuerMetrics(Collector):
         self._directory = directory
 
     def collect(self) -> Iterator[Metric]:
-        requests = CounterMetricFamily(_REQUESTS.name, _REQUESTS.help, labels=_REQUESTS.labels)
-        for values, count in dict(self.requests).items():
-            requests.add_metric(values, count)
-        yield requests
+        yield _REQUESTS.family(dict(self.requests))
         expires = pki.expiry(self._directory.intermediate().certificates)
-        yield GaugeMetricFamily(_EXPIRY.name, _EXPIRY.help, expires.timestamp())
+        yield _EXPIRY.family({(): expires.timestamp()})

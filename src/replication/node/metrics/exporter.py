@@ -26,7 +26,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from prometheus_client import PlatformCollector, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.core import Metric
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from replication._util.limits import MAX_BLOCK_LAG
@@ -41,7 +41,7 @@ from replication.node.core.tool_calls.call_counts import CountReason
 from replication.node.core.tool_calls.permit_evaluator import PROBLEM_CAUSES
 from replication.node.core.tool_calls.quarantine import QuarantineStats
 from replication.node.metrics.hold_counts import HELD_STATUSES
-from replication.node.runtime.counters import MetricType, RpcMetrics, WorkCounts
+from replication.node.runtime.counters import RpcMetrics, WorkCounts
 from replication.node.runtime.peers import SendQueue
 from replication.node.tool_calls.verdicts.verdict_counts import VerdictCounts
 from replication.policy.file.format import LIMIT, RULE
@@ -117,11 +117,11 @@ def _as_tuple(labels: _Labels) -> tuple[str, ...]:
 
 
 def _gauge(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> tuple[MetricDescription, _Reader]:
-    return MetricDescription(name, MetricType.GAUGE, _as_tuple(label), help_text), read
+    return MetricDescription(name, "gauge", _as_tuple(label), help_text), read
 
 
 def _counter(name: str, help_text: str, read: _Reader, label: _Labels = ()) -> tuple[MetricDescription, _Reader]:
-    return MetricDescription(name, MetricType.COUNTER, _as_tuple(label), help_text), read
+    return MetricDescription(name, "counter", _as_tuple(label), help_text), read
 
 
 def _by_check_and_value(node: MetricsSnapshot) -> dict[tuple[str, str], int]:
@@ -464,22 +464,14 @@ def node_metrics(snapshot: MetricsSnapshot) -> Iterator[Metric]:
     """Yield the `acp_*` metric families of a node."""
     snapshot.verdicts.declare((RULE, LIMIT, *snapshot.policy.checks))
     for description, read in SNAPSHOT_METRICS:
-        family = _empty_family(description)
         values = read(snapshot)
         if isinstance(values, Mapping):
-            for labels, value in values.items():
-                family.add_metric(_as_tuple(labels), float(value))
-        elif values is not None:
-            family.add_metric([], float(values))
-        yield family
+            yield description.family({_as_tuple(labels): float(value) for labels, value in values.items()})
+        else:
+            yield description.family({} if values is None else {(): float(values)})
     yield from snapshot.counters.write_duration.collect()
     yield from snapshot.counters.decision_duration.collect()
     yield from snapshot.rpcs.collect()
-
-
-def _empty_family(description: MetricDescription) -> GaugeMetricFamily | CounterMetricFamily:
-    family = CounterMetricFamily if description.type == MetricType.COUNTER else GaugeMetricFamily
-    return family(description.name, description.help, labels=description.labels)
 
 
 CACHE_SECONDS: Final = 1.0

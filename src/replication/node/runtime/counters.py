@@ -15,7 +15,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from enum import StrEnum
 from typing import Final
 
 import grpc
@@ -47,32 +46,24 @@ DECISION_BUCKETS: Final = (
 """The histogram buckets for decisions, in seconds. Policies take milliseconds, and approvers can take hours."""
 
 
-class MetricType(StrEnum):
-    """The Prometheus type of a metric."""
-
-    COUNTER = "counter"
-    GAUGE = "gauge"
-    HISTOGRAM = "histogram"
-
-
 _WRITE_DURATION: Final = MetricDescription(
-    "acp_write_duration_seconds", MetricType.HISTOGRAM, (), "The duration of database writes, including the fsync."
+    "acp_write_duration_seconds", "histogram", (), "The duration of database writes, including the fsync."
 )
 _DECISION_DURATION: Final = MetricDescription(
     "acp_decision_duration_seconds",
-    MetricType.HISTOGRAM,
+    "histogram",
     (),
     "The block time from a proposal to its decision, for proposals that votes decided before the deadline.",
 )
 _RPCS_IN_FLIGHT: Final = MetricDescription(
-    "acp_rpcs_in_flight", MetricType.GAUGE, ("method",), "The number of gRPC calls and streams in progress."
+    "acp_rpcs_in_flight", "gauge", ("method",), "The number of gRPC calls and streams in progress."
 )
 _RPCS_COMPLETED: Final = MetricDescription(
-    "acp_rpcs_total", MetricType.COUNTER, ("method", "code"), "The number of completed gRPC calls, by status code."
+    "acp_rpcs_total", "counter", ("method", "code"), "The number of completed gRPC calls, by status code."
 )
 _RPC_DURATION: Final = MetricDescription(
     "acp_rpc_duration_seconds",
-    MetricType.HISTOGRAM,
+    "histogram",
     ("method",),
     "The duration of unary gRPC calls, including any time spent waiting for a decision.",
 )
