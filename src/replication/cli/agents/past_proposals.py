@@ -6,13 +6,14 @@ that a replay without changes does not seem to cover more than it did.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from msgspec import structs
 
+from replication._util.grouping import group_by_key
 from replication._util.limits import parse_proposal_id
 from replication._util.plural import pluralize
 from replication._util.tasks import map_in_threads
@@ -87,16 +88,13 @@ class PastProposals:
         known = len(epochs.genesis.document.holds) + sum(parse_proposal_id(item.id) <= total for item in listed)
         self.skipped += Counter(archived=total - known)
         self._faulty_since = {item.id: item.equivocation_entry for item in client.voters().voters if item.faulty}
-        by_target = defaultdict[str, list[ProposalInfo]](list)
-        for item in listed:
-            if item.action in STATUS_ACTIONS:
-                by_target[item.target].append(item)
+        by_target = group_by_key((item.target, item) for item in listed if item.action in STATUS_ACTIONS)
         for proposal in proposals:
             made_in = _epoch_at(epochs, proposal.entry)
             decided_in = _epoch_at(epochs, proposal.tally.entry) if proposal.tally else epochs.latest
             self._proposals.append((proposal, made_in, decided_in))
             for voter in decided_in.ids if self.replaces_all else [self.voter]:
-                policy_input = _policy_input(proposal, voter, made_in, by_target[proposal.target])
+                policy_input = _policy_input(proposal, voter, made_in, by_target.get(proposal.target, []))
                 name = f"{proposal.action} {proposal.target}".strip()
                 voted = self._voted(proposal)
                 self.cases.append(Case(name, proposal.id, policy_input, voted=voted, decided=proposal.decision.value))
