@@ -5,12 +5,20 @@ Both sides are defined here because a server must permit the pings that its clie
 A connection can fail silently, for example when a firewall drops its state. The client therefore sends a ping after
 `KEEPALIVE_MS` of inactivity, and reconnects if there is no reply within `KEEPALIVE_TIMEOUT_MS`. Together that takes
 less than 10 seconds.
+
+After a failed DNS lookup, gRPC's resolver waits for up to two minutes, and no channel option changes that. The owner of
+a channel that is not connected therefore calls `wait_until_reachable`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import secrets
+from collections.abc import Callable
+from contextlib import AsyncExitStack
 from typing import Final
+
+from grpc import ChannelConnectivity, aio
 
 from replication._util.limits import MAX_MESSAGE_BYTES, MAX_RESPONSE_BYTES
 from replication.protocol.crypto.roles import server_name
@@ -24,6 +32,11 @@ KEEPALIVE_TIMEOUT_MS: Final = 5_000
 
 CONNECT_MS: Final = 5_000
 """The connection timeout, which allows for four round trips. gRPC calls this setting the minimum reconnect backoff."""
+
+POLL_SECONDS: Final = 0.05
+POLLS_PER_PROBE: Final = 40
+MAX_POLLS: Final = 12_000
+"""A channel that is not connected gets a probe every 2 seconds, and is given up after 10 minutes."""
 
 
 def _keepalive(time_ms: int, timeout_ms: int) -> Options:
@@ -67,6 +80,26 @@ def channel_options(voter_id: str) -> Options:
         # A restarted node may have a new IP address, which gRPC resolves only every 30 s by default.
         ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     )
+
+
+async def wait_until_reachable(channel: aio.Channel, connect: Callable[[], aio.Channel]) -> bool:
+    """Wait until a channel's server is reachable. Return True if the channel is connected, and False to replace it.
+
+    While the channel fails, new channels from `connect`, the *probes*, look the name up afresh. A probe is replaced
+    only after it has failed, so a slow lookup or handshake can finish. The channel stays in use meanwhile, because it
+    fails calls at once and remembers the last address. This polls, because gRPC cannot cancel a watch of the state.
+    """
+    probe = channel
+    async with AsyncExitStack() as probes:
+        for poll in range(MAX_POLLS):
+            states = channel.get_state(try_to_connect=True), probe.get_state(try_to_connect=True)
+            if ChannelConnectivity.READY in states or ChannelConnectivity.SHUTDOWN in states:
+                break
+            if poll % POLLS_PER_PROBE == 0 and states[1] is ChannelConnectivity.TRANSIENT_FAILURE:
+                await probes.aclose()
+                probes.push_async_callback((probe := connect()).close)
+            await asyncio.sleep(POLL_SECONDS)
+    return channel.get_state() is ChannelConnectivity.READY
 
 
 CALL_ID_KEY: Final = "acp-call-id"

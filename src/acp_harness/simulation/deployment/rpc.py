@@ -25,7 +25,6 @@ from grpc import ChannelConnectivity, StatusCode
 from acp_harness.simulation.deployment.process import Process, current_process
 from acp_harness.simulation.engine import Engine
 
-RECONNECT_SECONDS: Final = 0.2
 _UNIX: Final = "unix://"
 
 
@@ -141,10 +140,6 @@ class Channel:
     def get_state(self, try_to_connect: bool = False) -> ChannelConnectivity:
         is_reachable = self.network.route(current_process(), self.address) is not None
         return ChannelConnectivity.READY if is_reachable else ChannelConnectivity.TRANSIENT_FAILURE
-
-    async def channel_ready(self) -> None:
-        while self.get_state() is not ChannelConnectivity.READY:
-            await asyncio.sleep(RECONNECT_SECONDS)
 
     async def close(self) -> None:
         for call in [call for call in self.network.calls if call.channel is self]:

@@ -10,7 +10,7 @@ receives it, so failing over would cast another voter's vote.
 A call uses mutual TLS, or the node's local socket if the settings have one (`ClientConfig.sockets`).
 
 When the TLS credentials change, new calls use new connections, and an old connection closes after its last call. A call
-that outlives the old certificate is sent again.
+that outlives the old certificate is sent again. A channel that a DNS outage has left behind is retired in the same way.
 
 The issuer can create a TLS certificate for any voter. A transport with the genesis file therefore accepts a read
 only with the voter's signature (`replication.api.key_proofs`), and otherwise treats the node as unavailable. Whether a
@@ -46,8 +46,8 @@ from replication._util.addresses import is_address
 from replication._util.logs import LimitedLog
 from replication._util.names import ID_MAX_LENGTH, is_id, is_voter_id
 from replication._util.shell import shell_quote
-from replication._util.tasks import cancel_all, keep
-from replication.api.channels import CALL_ID_KEY, EPOCH_REVISION_KEY, channel_options, new_call_id
+from replication._util.tasks import cancel_all, keep, share
+from replication.api.channels import CALL_ID_KEY, EPOCH_REVISION_KEY, channel_options, new_call_id, wait_until_reachable
 from replication.api.client.config import ClientConfig, Endpoint, followed_files
 from replication.api.client.credentials import Credentials
 from replication.api.client.epochs import KnownEpochs, fetch_epochs
@@ -400,8 +400,9 @@ class Transport:
         self._closed = False
         self._canceled_at = -math.inf
         self._retired: set[_EndpointChannel] = set()
-        """The channels with previous credentials that are not closed yet."""
+        """The channels that were replaced and are not closed yet."""
         self._closing: set[asyncio.Task[None]] = set()
+        self._reconnecting: dict[_EndpointChannel, asyncio.Task[None]] = {}
         self._credentials = Credentials(config.certificate, config.private_key, config.ca_certificate)
         self._files = followed_files(config)
         self._renewer = None if self._files is None else self._files.renewer
@@ -423,6 +424,7 @@ class Transport:
         is_busy = any(node.users for node in nodes) or self._canceled_at > time.monotonic() - DRAIN_SECONDS
         for node in nodes:
             await node.channel.close()
+        await cancel_all(list(self._reconnecting.values()))
         await asyncio.gather(*self._closing)
         if is_busy:
             await asyncio.sleep(DRAIN_SECONDS)
@@ -705,6 +707,15 @@ class Transport:
             raise
         finally:
             route.users -= 1
+            if route.channel.get_state() in (ChannelConnectivity.CONNECTING, ChannelConnectivity.TRANSIENT_FAILURE):
+                share(self._reconnecting, route, partial(self._reconnect, route))
+            self._close_unused()
+
+    async def _reconnect(self, route: _EndpointChannel) -> None:
+        """Retire a channel that stays down although its node is reachable."""
+        is_connected = await wait_until_reachable(route.channel, partial(self._new_channel, route.endpoint))
+        if not is_connected and self._nodes.get(route.endpoint) is route:
+            self._retired.add(self._nodes.pop(route.endpoint))
             self._close_unused()
 
     def _open(self, endpoint: Endpoint) -> _EndpointChannel:
@@ -713,22 +724,22 @@ class Transport:
         The credentials are checked before the first channel is opened.
         """
         self._require_usable()
-        current = self.credentials()
+        self.credentials()
         if time.time() > self._expires_at:
-            current = self._require_renewed()
+            self._require_renewed()
         if not self._nodes:
             self._check_credentials()
         if endpoint not in self._nodes:
-            credentials = grpc.ssl_channel_credentials(
-                root_certificates=current.ca_certificate,
-                private_key=current.private_key,
-                certificate_chain=current.certificate,
-            )
-            options = channel_options(endpoint.voter_id)
-            self._nodes[endpoint] = _EndpointChannel(
-                endpoint, grpc.aio.secure_channel(endpoint.address, credentials, options), self._epochs
-            )
+            self._nodes[endpoint] = _EndpointChannel(endpoint, self._new_channel(endpoint), self._epochs)
         return self._nodes[endpoint]
+
+    def _new_channel(self, endpoint: Endpoint) -> grpc.aio.Channel:
+        credentials = grpc.ssl_channel_credentials(
+            root_certificates=self._credentials.ca_certificate,
+            private_key=self._credentials.private_key,
+            certificate_chain=self._credentials.certificate,
+        )
+        return grpc.aio.secure_channel(endpoint.address, credentials, channel_options(endpoint.voter_id))
 
     def _check_credentials(self) -> None:
         try:
@@ -738,16 +749,15 @@ class Transport:
                 raise UnavailableError(str(error)) from error
             raise
 
-    def _require_renewed(self) -> Credentials:
-        """Return the credentials that replace an expired certificate, or raise `UnavailableError`."""
-        current = self.credentials(check_now=True)
+    def _require_renewed(self) -> None:
+        """Load the credentials that replace an expired certificate, or raise `UnavailableError`."""
+        self.credentials(check_now=True)
         if self._renewer is not None and time.time() > self._expires_at:
             raise UnavailableError(
                 f"The TLS certificate {self._config.certificate_name} has expired and is not renewed yet. "
                 f"{self._renewer.error}".strip(),
                 reason=RenewalError.reason,
             )
-        return current
 
     def _close_unused(self) -> None:
         for route in [route for route in self._retired if not route.users]:

@@ -29,7 +29,7 @@ from replication._util.codec import TaggedStruct, decode, encode
 from replication._util.limits import MAX_MESSAGE_BYTES
 from replication._util.ratelimit import RateLimiter
 from replication._util.tasks import keep
-from replication.api.channels import channel_options
+from replication.api.channels import channel_options, wait_until_reachable
 from replication.api.key_proofs import (
     CHALLENGE_KEY,
     HELLO_KEY,
@@ -408,8 +408,8 @@ class _PeerStream:
 
     async def _run(self) -> None:
         while True:
-            await self._connection.channel.channel_ready()
-            await self._exchange()
+            if await wait_until_reachable(self._connection.channel, lambda: self._connect().channel):
+                await self._exchange()
             await asyncio.sleep(self._backoff)
             self._backoff = min(2 * self._backoff, MAX_BACKOFF_SECONDS)
             self._driver.peer_disconnected(self.peer + UNVERIFIED)
