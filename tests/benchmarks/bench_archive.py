@@ -18,6 +18,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from msgspec import Raw
+from tests.support.databases import database_bytes
 from tests.support.protocol.checkpoints import archive_all, prepare
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 from tests.support.protocol.limits import agreed, charge, submit
@@ -53,7 +54,7 @@ def describe(builder: LedgerBuilder) -> str:
     restart = cpu_ms(lambda: Store.attach(connection, builder.genesis))
     verification = cpu_ms(lambda: verify_export(builder.export(), builder.genesis))
     return (
-        f"database {len(connection.serialize()) // 1000:,} KB, restart {restart:.0f} ms, "
+        f"database {len(database_bytes(connection)) // 1000:,} KB, restart {restart:.0f} ms, "
         f"backup {sum(map(len, _stored_lines(builder.store))) // 1000:,} KB, verification {verification:,.0f} ms"
     )
 

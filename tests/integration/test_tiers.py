@@ -28,7 +28,7 @@ DIRECTORIES = sorted({file.relative_to(ROOT).parts[1] for file in (ROOT / "tests
 INNER_TARGETS = {"unprivileged": "portable", "floors": "floor-tests"}
 """These suites start their tests through a second target, which a dry run does not reach."""
 
-NO_SUITES = ("nice", "pythons", "coverage")
+NO_SUITES = ("nice", "pythons", "coverage", "sqlite")
 """A priority, and the suites that only repeat tests under other conditions."""
 
 

@@ -2,6 +2,7 @@
 
 * `codec`, `toml`: canonical JSON for typed values, and configuration files.
 * `files`: atomic writes, permission checks and passphrase encryption.
+* `sqlite`: the oldest supported SQLite, the opening of databases, and what counts as damage.
 * `listener`, `http`, `http_client`: listening sockets, the HTTP server, and requests to untrusted servers.
 * `limits`: the bounds on which several packages must agree.
 * `ratelimit`, `turns`: a rate limiter, a fair queue and round-robin ordering.

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
 
+from replication._util.sqlite import is_host_error
 from replication.errors import OperatorError
 
 K = TypeVar("K", int, str)
@@ -33,9 +34,8 @@ def needing_space() -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:
-        raise OperatorError(
-            f"The report's temporary file could not be written: {error}. Set TMPDIR to a directory with free space."
-        ) from error
+        repair = "Set TMPDIR to a directory with free space." if is_host_error(error) else "Report this as a bug."
+        raise OperatorError(f"The report's temporary file could not be written: {error}. {repair}") from error
 
 
 class DiskMap(ScratchDatabase, Generic[K, V]):

@@ -1,14 +1,12 @@
-"""Founds the cluster of an `InProcessClient`: its keys, its genesis file and its empty audit log.
+"""Founds the cluster of an `InProcessClient`: its keys and its genesis file.
 
-Every test starts with a new client, so `found_cluster` caches its result, and each test gets a copy of the database.
+Every test starts with a new client, so `found_cluster` caches its result.
 """
 
 from __future__ import annotations
 
 import secrets
-import sqlite3
 from collections.abc import Mapping
-from contextlib import closing
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
@@ -16,9 +14,7 @@ from typing import Final
 from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication.consensus.approval import APPROVER, ApprovalRules
-from replication.node.storage.store import Store
 from replication.protocol.crypto.keys import SigningKey
-from replication.protocol.ordering.safety_rules import SafetyState
 from replication.protocol.schema.epochs import Voter, prove_possession
 from replication.protocol.schema.genesis import Genesis, GenesisDocument
 from replication.protocol.schema.status_list import Approver, EnrolledDevice, StatusList
@@ -36,19 +32,11 @@ class Founding:
 
     Attributes:
         devices: The device key of each approver, by name.
-        database: The node's SQLite database, serialized.
     """
 
     genesis: Genesis
     voter_key: SigningKey
     devices: Mapping[str, SigningKey]
-    database: bytes
-
-    def open_store(self) -> Store:
-        """Return a new copy of the node's database, in memory."""
-        connection = sqlite3.connect(":memory:", isolation_level=None)
-        connection.deserialize(self.database)
-        return Store.attach(connection, self.genesis)
 
 
 class _DocumentWithApprovers(GenesisDocument, frozen=True, tag="genesis-testing"):
@@ -81,7 +69,4 @@ def found_cluster(groups: frozenset[str], approver_count: int) -> Founding:
         approval=ApprovalRules(groups=dict.fromkeys(sorted(groups), frozenset(APPROVER + name for name in devices))),
     )
     document = _DocumentWithApprovers("test", 0, nonce, (voter,), rules, "", enrolled=enrolled)
-    genesis = Genesis(document, encode(document))
-    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
-        Store.format(connection, genesis, SafetyState())
-        return Founding(genesis, key, devices, connection.serialize())
+    return Founding(Genesis(document, encode(document)), key, devices)

@@ -33,6 +33,7 @@ from replication.node.server import client_services, create_core, service_method
 from replication.node.setup.active_policy import ActivePolicy
 from replication.node.setup.config import NodeConfig
 from replication.node.setup.directory import CheckedNodeDirectory, NodeDirectory, TlsFiles
+from replication.node.storage.store import Store
 from replication.node.tool_calls.approval_service import ApprovalService
 from replication.node.tool_calls.diagnostics import PermitDiagnostics
 from replication.node.tool_calls.permit_service import PermitService
@@ -81,7 +82,7 @@ class InProcessNode:
         founding = found_cluster(frozenset(item.group for item in groups), max(item.approve for item in groups))
         self.genesis = founding.genesis
         self._devices = founding.devices
-        self._store = founding.open_store()
+        self._store = Store.in_memory(founding.genesis)
         cleanup.callback(self._store.close)
         identity = Identity(self.genesis.cluster, Role.ENFORCER, ENFORCER, (EVERY_TARGET,))
         self._caller = Caller(identity, b"", b"", "")

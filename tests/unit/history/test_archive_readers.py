@@ -12,6 +12,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from tests.support.databases import database_bytes
 from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.late_votes import late, late_ledger, settle
 from tests.support.protocol.ledger_builder import LedgerBuilder
@@ -237,7 +238,7 @@ def test_finished_review_leaves_only_its_short_record() -> None:
             builder.approved_permit(builder.request(key=f"key-{index}"))
         builder.block(after_ms=2 * DAY_MS)
         archive_all(builder)
-        return len(builder.store.database.connection.serialize()), sum(map(len, builder.export()))
+        return len(database_bytes(builder.store.database.connection)), sum(map(len, builder.export()))
 
     for none, many in zip(size_after(0), size_after(50), strict=True):
         assert many - none <= 50 * 3000

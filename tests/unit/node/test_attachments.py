@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
+from tests.support.databases import database_bytes
 from tests.support.node.small_world import SmallWorld
 
 from acp_harness.simulation.scenario import Faulty
@@ -155,7 +156,7 @@ def test_wiped_node_catches_up_after_evidence_is_erased() -> None:
     assert all(host.store.disclosures.get(1) for host in world.hosts.values())
     pass_retention_period(world, 0, 1, 2, 3)
     world.until(lambda: not any(host.store.disclosures.get(1) for host in world.hosts.values()))
-    assert not any(b'"score"' in host.disk.serialize() for host in world.hosts.values())
+    assert not any(b'"score"' in database_bytes(host.disk) for host in world.hosts.values())
     world.host(3).wipe()
     store = world.host(3).store
     world.until(

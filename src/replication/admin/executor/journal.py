@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Final, Self
 
@@ -20,14 +20,13 @@ from msgspec import Struct
 
 from replication._util.files import sync_directory
 from replication._util.grouping import group_by_key
-from replication._util.paths import claim_directory, require_exclusive
+from replication._util.paths import claim_directory
+from replication._util.sqlite import CONTENT_ERRORS, advice, connect_private, reports_damage, sqlite_code
 from replication.admin.errors import JournalError
 from replication.api.messages.voting import ExecutionOutcome
 from replication.errors import StorageError
 from replication.protocol.ledger.validate import MAX_RECEIPTS
 from replication.protocol.schema.status_list import ActionTurn
-
-_FILE_MODE: Final = 0o600
 
 # A rollback journal is used instead of a write-ahead log, because SQLite treats a damaged write-ahead log as a shorter
 # one and would silently forget attempts. In exclusive locking mode, the connection keeps its lock until it is closed.
@@ -51,9 +50,6 @@ _FINAL: Final = (ExecutionOutcome.SUCCEEDED, ExecutionOutcome.SUPERSEDED)
 
 _ATTEMPTS_WITHOUT_TURNS: Final = 4
 """The number of failures after which release 0.5, whose attempts have no turns, gave an action up."""
-
-_CORRUPTION_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""The SQLite result codes that indicate a damaged file. A damaged schema causes the generic `SQLITE_ERROR`."""
 
 
 class Attempt(Struct, frozen=True):
@@ -98,14 +94,10 @@ class Journal:
         self._path = path
         with ExitStack() as cleanup, self._translate_errors("opened"):
             claim_directory(path.parent, parents=True)
-            # Never open an existing file outside SQLite: closing any descriptor releases this process's POSIX locks.
-            with suppress(FileExistsError):
-                path.touch(_FILE_MODE, exist_ok=False)
-            require_exclusive(path)
-            self._connection = sqlite3.connect(path, timeout=0)
+            self._connection = connect_private(path, timeout=0)
             cleanup.callback(self._connection.close)
             self._connection.text_factory = bytes.decode  # Reports invalid UTF-8 as UnicodeDecodeError.
-            path.chmod(_FILE_MODE)
+            path.chmod(0o600)
             self._connection.executescript(_SETUP)
             sync_directory(path.parent)
             if (report := self._connection.execute("PRAGMA integrity_check(1)").fetchone()[0]) != "ok":
@@ -200,19 +192,14 @@ class Journal:
         """Convert low-level errors to `JournalError` or `StorageError`. `operation` is a past participle."""
         try:
             yield
-        except (msgspec.DecodeError, UnicodeDecodeError) as error:
-            raise self._damaged(error) from error
-        except (sqlite3.Error, OSError) as error:
-            code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-            if code == sqlite3.SQLITE_BUSY:
+        except (sqlite3.Error, OSError, *CONTENT_ERRORS) as error:
+            if sqlite_code(error) == sqlite3.SQLITE_BUSY:
                 raise JournalError(
                     f"{self._path} is in use by another executor. Give each executor its own directory."
                 ) from error
-            if code in _CORRUPTION_CODES:
+            if reports_damage(error):
                 raise self._damaged(error) from error
-            raise StorageError(
-                f"{self._path} cannot be {operation}: {error}. Check the disk, its free space and the directory."
-            ) from error
+            raise StorageError(f"{self._path} cannot be {operation}: {error}. {advice(error)}") from error
 
     def _damaged(self, cause: object) -> JournalError:
         return JournalError(

@@ -5,14 +5,15 @@ from __future__ import annotations
 import sqlite3
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
 from replication._util.files import require_owned, sync_directory
-from replication._util.paths import claim_directory, require_exclusive
+from replication._util.paths import claim_directory
+from replication._util.sqlite import CONTENT_ERRORS, advice, connect_private, sqlite_code
 from replication.admin.errors import IntakeQueueError
 from replication.admin.intake.backlog import QueuedReport
 
@@ -41,12 +42,8 @@ class QueueFile:
         self._lock = threading.Lock()
         with self._using():
             claim_directory(directory, 0o700, parents=True)
-            # Never open an existing file outside SQLite: closing any descriptor releases this process's POSIX locks.
-            with suppress(FileExistsError):
-                self._path.touch(0o600, exist_ok=False)
-            require_exclusive(self._path)
+            self._connection = connect_private(self._path, timeout=0, check_same_thread=False)
             require_owned(self._path)  # A user who can write the file can propose in the intake's name.
-            self._connection = sqlite3.connect(self._path, timeout=0, check_same_thread=False)
             self._connection.executescript(_SETUP)
             sync_directory(directory)
             sync_directory(directory.parent)
@@ -77,12 +74,10 @@ class QueueFile:
         try:
             with self._lock:
                 yield
-        except (sqlite3.Error, msgspec.DecodeError, OSError) as error:
-            if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_BUSY:
-                problem = "is in use by another intake. Give each replica its own --state"
-            else:
-                problem = (
-                    f"cannot be used: {error!s:.200}. Check the directory and the disk's free space. If the file is "
-                    "damaged, move its directory away, which loses the alerts in it"
-                )
-            raise IntakeQueueError(f"{self._path} {problem}.") from error
+        except (sqlite3.Error, OSError, *CONTENT_ERRORS) as error:
+            if sqlite_code(error) == sqlite3.SQLITE_BUSY:
+                raise IntakeQueueError(
+                    f"{self._path} is in use by another intake. Give each replica its own --state."
+                ) from error
+            repair = advice(error, "The file is damaged. Move its directory away, which loses the alerts in it.")
+            raise IntakeQueueError(f"{self._path} cannot be used: {error!s:.200}. {repair}") from error

@@ -9,6 +9,7 @@ writes a record in one exclusive transaction. Of two hosts that race to use a to
 
 from __future__ import annotations
 
+import os
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.codec import CanonicalStruct, Digest, Name, Number, decode, encode
+from replication._util.sqlite import advice, connect_existing, connect_private
 from replication.admin.enrollment.join_request import JoinRequest
 from replication.admin.errors import IssuerError
 from replication.protocol.crypto.roles import Role
@@ -125,8 +127,7 @@ class Registry:
 
 def create_registry(file: Path) -> None:
     """Create an empty registry, unless the file already has one."""
-    file.touch(mode=0o600)
-    with closing(sqlite3.connect(file)) as connection:
+    with closing(connect_private(file)) as connection:
         connection.execute(_SCHEMA)
 
 
@@ -140,13 +141,12 @@ def open_registry(file: Path, *, writes: bool = False) -> Iterator[Registry]:
         IssuerError: The registry is missing, damaged or locked for too long.
     """
     try:
-        uri = f"{file.absolute().as_uri()}?mode=rw"  # A missing registry must not become an empty registry.
-        with closing(sqlite3.connect(uri, timeout=LOCK_SECONDS, isolation_level=None, uri=True)) as connection:
+        with closing(connect_existing(file, timeout=LOCK_SECONDS, isolation_level=None)) as connection:
             connection.execute("PRAGMA synchronous = EXTRA")  # A power loss must not make a used token unused.
             connection.execute("BEGIN IMMEDIATE" if writes else "BEGIN")
             yield Registry(connection)
             connection.execute("COMMIT")
     except sqlite3.Error as error:
-        raise IssuerError(
-            f"Cannot use {file}: {error}. Check its owner and the free disk space, or restore it from a backup."
-        ) from error
+        restore = "Restore it from a backup."
+        is_missing = not os.path.lexists(file) and os.access(file.parent, os.X_OK)
+        raise IssuerError(f"Cannot use {file}: {error}. {restore if is_missing else advice(error, restore)}") from error

@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+from replication._util.sqlite import advice
 from replication._util.tasks import map_in_threads
 from replication._util.times import host_time_ms
 from replication.admin.doctor.checks import (
@@ -46,7 +47,7 @@ def check_enforcer(directory: Path | None, nodes: Sequence[Endpoint], seconds: f
     store = directory / STORE_FILE
     if _is_readable(store) and (problem := inspect_store(store)):
         message = f"the enforcement point cannot resume calls or redeem approvals: {problem}"
-        yield DoctorFinding(Severity.CRITICAL, _SUBJECT, message, REPAIR_ADVICE)
+        yield DoctorFinding(Severity.CRITICAL, _SUBJECT, message, advice(problem, REPAIR_ADVICE))
     certificate = directory / "clients" / "enforcer.crt"
     key = certificate.with_suffix(".key")
     if not _is_readable(certificate) or (key.exists() and not _is_readable(key)):

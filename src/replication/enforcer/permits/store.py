@@ -28,8 +28,10 @@ import msgspec
 from msgspec import Struct, structs
 
 from agent_consensus.pending import CallStatus
+from replication._util.errors import MalformedError
 from replication._util.host.descriptors import file_version, lock_within
 from replication._util.paths import open_descriptor, require_exclusive
+from replication._util.sqlite import CONTENT_ERRORS, advice, connect_existing, connect_private
 from replication._util.times import host_time_ms
 from replication.errors import StorageError
 from replication.protocol.schema.tool_calls.permits import Permit
@@ -63,8 +65,7 @@ STORE_CHECK_SECONDS: Final = 1.0
 """The shortest interval between two integrity checks of the store."""
 
 REPAIR_ADVICE: Final = (
-    "Check the directory's permissions and the disk. If the file is corrupt, delete it. Pending calls and "
-    "unused approvals must then be requested again."
+    "The file is corrupt, so delete it. Pending calls and unused approvals must then be requested again."
 )
 
 SCHEMA: Final = (
@@ -419,10 +420,7 @@ class CallStore:
         """Lock the store. Unlike SQLite's lock, this one keeps other processes out until `_version` has been read."""
         try:
             with _locked(f"{self._path}.lock"):
-                require_exclusive(self._path)
-                if not self._path.exists():
-                    self._path.touch(0o600)
-                with closing(sqlite3.connect(self._path)) as database, database:
+                with closing(connect_private(self._path)) as database, database:
                     database.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON; BEGIN IMMEDIATE")
                     if file_version(self._path_text) != self._version:
                         for statement in SCHEMA:
@@ -430,8 +428,8 @@ class CallStore:
                         self._keys = _keys(database)
                     yield database
                 self._version = file_version(self._path_text)
-        except (sqlite3.Error, OSError, msgspec.DecodeError) as error:
-            raise StorageError(f"cannot use {self._path}: {error}. {REPAIR_ADVICE}") from error
+        except (sqlite3.Error, OSError, *CONTENT_ERRORS) as error:
+            raise StorageError(f"cannot use {self._path}: {error}. {advice(error, REPAIR_ADVICE)}") from error
 
 
 @contextmanager
@@ -447,20 +445,20 @@ def _locked(path: str) -> Iterator[BinaryIO]:
             fcntl.flock(file, fcntl.LOCK_UN)
 
 
-def inspect_store(path: Path) -> str:
-    """Return why an existing store cannot be used, or an empty string. Unlike `CallStore`, this writes nothing."""
+def inspect_store(path: Path) -> Exception | None:
+    """Return why an existing store cannot be used, or None. Unlike `CallStore`, this writes nothing."""
     try:
         require_exclusive(path)
-        with closing(sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True)) as database:
+        with closing(connect_existing(path, "ro")) as database:
             _check_integrity(database)
-    except (OSError, sqlite3.Error) as error:
-        return str(error)
-    return ""
+    except (OSError, sqlite3.Error, MalformedError) as error:
+        return error
+    return None
 
 
 def _check_integrity(database: sqlite3.Connection) -> None:
     if database.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
-        raise sqlite3.DatabaseError("the file is corrupt")
+        raise MalformedError("the file is corrupt")
 
 
 def _keys(database: sqlite3.Connection) -> set[str]:

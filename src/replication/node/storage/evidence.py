@@ -190,8 +190,8 @@ class Disclosures:
         )
 
 
-def _checked(number: int, digest: str, line: bytes) -> bytes:
-    if attachment_digest(line) != digest:
+def _checked(number: int, digest: str, line: object) -> bytes:
+    if not isinstance(line, bytes) or attachment_digest(line) != digest:
         raise ValueError(f"the evidence of proposal {number} does not match the digest that the proposer signed")
     return line
 

@@ -22,6 +22,7 @@ from typing import Final, Self
 from replication._util.codec import decode, encode
 from replication._util.files import sync_directory
 from replication._util.paths import require_exclusive
+from replication._util.sqlite import advice, connect_existing
 from replication.consensus.analysis import AgreementCounts
 from replication.node.errors import StoreDamagedError, StoreError, StoreMissingError
 from replication.node.storage.audit_chain import Base, Section, StoredChain, genesis_entry, genesis_header
@@ -263,15 +264,9 @@ class Store:
             )
         require_exclusive(path)
         try:
-            connection = sqlite3.connect(
-                f"{path.absolute().as_uri()}?mode=rw",
-                uri=True,
-                isolation_level=None,
-                check_same_thread=False,
-                timeout=1,
-            )
+            connection = connect_existing(path, isolation_level=None, check_same_thread=False, timeout=1)
         except sqlite3.Error as error:
-            raise StoreError(f"{path} cannot be opened: {error}. Check the directory and its owner.") from error
+            raise StoreError(f"{path} cannot be opened: {error}. {advice(error)}") from error
         try:
             return cls.attach(connection, genesis, path)
         except BaseException:

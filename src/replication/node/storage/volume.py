@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from replication._util.paths import open_file
+from replication._util.sqlite import connect_existing, is_host_error, reports_damage, sqlite_code
 from replication.node.errors import DiskFullError
 
 MIB: Final = 2**20
@@ -37,12 +38,6 @@ _DATABASE_SUFFIXES: Final = ("", "-wal", "-shm", "-tail")
 
 _AMBIGUOUS_CODES: Final = (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN)
 """The errors with which SQLite reports a failed disk, but also a lack of space in any operation other than a write."""
-
-_DISK_ERROR_CODES: Final = {
-    *_AMBIGUOUS_CODES, sqlite3.SQLITE_FULL, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_BUSY,
-    sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL, sqlite3.SQLITE_NOLFS, sqlite3.SQLITE_INTERRUPT,
-}  # fmt: skip
-"""The errors that say nothing about the content of a database."""
 
 
 def headroom_bytes(audit_log_mib: int) -> int:
@@ -125,29 +120,29 @@ def reporting_full_disk(directory: Path) -> Iterator[None]:
         ) from error
 
 
-def sqlite_code(error: BaseException) -> int:
-    """Return the primary result code of an SQLite error, or 0."""
-    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+def is_damage(
+    error: Exception, path: Path, checks: tuple[type[Exception], ...], connection: sqlite3.Connection | None = None
+) -> bool:
+    """Return whether a database whose use has failed is proven to be damaged, so that no restart helps.
 
-
-def is_damage(error: Exception, path: Path, connection: sqlite3.Connection | None = None) -> bool:
-    """Return whether an error in the use of a database shows that its content is damaged, so that no restart helps.
-
-    SQLite also reports a read that failed with EIO as corruption. That report therefore counts only if the files can be
-    read, and then fail an integrity check. A database with an exclusive lock needs its `connection` for that check.
+    `checks` are the errors with which the caller has rejected stored content. Any other error could have another
+    cause. SQLite even reports a read that failed with EIO as corruption. Such an error therefore counts only if the
+    files can be read, and then fail an integrity check. An exclusively locked database needs its `connection` for that.
     """
-    if sqlite_code(error) == sqlite3.SQLITE_CORRUPT:
-        try:
-            for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
-                with open_file(file) as stream:
-                    offset = 0
-                    while data := os.pread(stream.fileno(), MIB, offset):  # A read can end before a bad sector.
-                        offset += len(data)
-            with nullcontext(connection) if connection else closing(sqlite3.connect(path)) as database:
-                return bool(database.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
-        except (OSError, sqlite3.Error) as repeated:
-            error = repeated
-    return not isinstance(error, OSError) and sqlite_code(error) not in _DISK_ERROR_CODES
+    if isinstance(error, checks) or str(error).startswith("Could not decode to UTF-8 column"):
+        return True
+    if is_host_error(error):
+        return False
+    try:
+        for file in filter(Path.exists, (path, Path(f"{path}-wal"))):
+            with open_file(file) as stream:
+                offset = 0
+                while data := os.pread(stream.fileno(), MIB, offset):  # A read can end before a bad sector.
+                    offset += len(data)
+        with nullcontext(connection) if connection else closing(connect_existing(path)) as database:
+            return bool(database.execute("PRAGMA integrity_check(1)").fetchone() != ("ok",))
+    except (OSError, sqlite3.Error) as repeated:
+        return reports_damage(repeated)
 
 
 def _is_due_to_space(error: BaseException, directory: Path) -> bool:

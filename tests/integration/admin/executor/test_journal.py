@@ -122,7 +122,6 @@ def test_journal_after_power_cut_keeps_every_completed_change(tmp_path: Path, no
         pytest.param(
             lambda data: data.replace(FIRST.proposal.encode(), SECOND.proposal.encode(), 1), id="index-mismatch"
         ),
-        pytest.param(lambda data: data.replace(b"ended_ms", b"endez_ms"), id="schema"),
         pytest.param(lambda data: data.replace(b'"started"', b'"startez"'), id="turn"),
         pytest.param(lambda data: data[: len(data) // 2], id="truncated"),
         pytest.param(lambda data: b"x" * len(data), id="not-a-database"),
@@ -135,6 +134,14 @@ def test_journal_with_damaged_file_raises_journal_error(path: Path, damage: Call
     with pytest.raises(JournalError, match="is damaged") as caught:
         Journal(path)
     assert caught.value.reason == "JOURNAL_UNUSABLE"
+
+
+def test_journal_with_unknown_schema_is_refused_but_not_called_damaged(path: Path) -> None:
+    with Journal(path) as journal:
+        add_attempt(journal, FIRST, SUCCEEDED, "", 5)
+    path.write_bytes(path.read_bytes().replace(b"ended_ms", b"endez_ms"))
+    with pytest.raises(StorageError, match=r"no such column: ended_ms\. Do not move or delete"):
+        Journal(path)
 
 
 def test_journal_with_unknown_outcome_raises_journal_error(path: Path) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.databases import database_bytes
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed, new_store, prepare
 from tests.support.protocol.ledger_builder import OPEN_ENDED, LedgerBuilder, grown_ledger
 from tests.support.protocol.limits import agreed, charge, submit
@@ -66,7 +67,7 @@ def state_of(builder: LedgerBuilder) -> list[bytes]:
 
 
 def size_of(store: Store) -> int:
-    return len(store.database.connection.serialize())
+    return len(database_bytes(store.database.connection))
 
 
 def test_checkpoint_keeps_what_is_in_force_open_or_redeemable(builder: LedgerBuilder) -> None:
@@ -208,9 +209,9 @@ def test_evidence_leaves_no_copy_after_a_checkpoint_and_an_erasure(builder: Ledg
         evidence = {"text": "MARKER" * rng.randint(1, 200)}
         builder.decide("quarantine", f"agent-{number}", reject=rng.random() < 0.8, evidence=evidence)
     archive_all(builder)
-    assert b"MARKER" in builder.store.database.connection.serialize()
+    assert b"MARKER" in database_bytes(builder.store.database.connection)
     builder.store.write(Write(erased=list(range(6, 306))))
-    assert b"MARKER" not in builder.store.database.connection.serialize()
+    assert b"MARKER" not in database_bytes(builder.store.database.connection)
 
 
 @pytest.mark.slow

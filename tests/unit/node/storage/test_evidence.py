@@ -13,6 +13,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec import Raw
 from msgspec.structs import replace
+from tests.support.databases import database_bytes
 from tests.support.protocol.checkpoints import archive_all, catch_up, installed
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
@@ -104,7 +105,7 @@ def test_erased_evidence_is_absent_from_database_file_and_wal(on_disk: LedgerBui
 
 
 def marks_in_memory(store: Store) -> set[int]:
-    return set(map(int, re.findall(rb"<m (\d+)>", store.database.connection.serialize())))
+    return set(map(int, re.findall(rb"<m (\d+)>", database_bytes(store.database.connection))))
 
 
 @pytest.mark.parametrize("seed", [2, 7])

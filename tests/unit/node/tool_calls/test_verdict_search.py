@@ -115,7 +115,7 @@ def test_find_in_a_flood_with_one_request_time_reads_only_the_wanted_row(
     rows = list[object]()
     connection = sqlite3.connect(tmp_path / "log")
     connection.row_factory = lambda _, row: rows.append(row) or row  # type: ignore[func-returns-value]
-    monkeypatch.setattr(sqlite3, "connect", lambda _: connection)
+    monkeypatch.setattr(sqlite3, "connect", lambda _, **__: connection)
     [stored] = find(tmp_path / "log", [(wanted.request, wanted.enforcer, NOW), ("00" * 32, wanted.enforcer, NOW)])
     assert (stored.verdict, len(rows)) == (wanted, 3)
 

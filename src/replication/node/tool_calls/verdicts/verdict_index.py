@@ -42,12 +42,12 @@ def line_of(record: bytes) -> bytes:
 
 def time_of(record: bytes) -> int:
     """Return the time at which a record was logged."""
-    return int(record.partition(b"\t")[0])
+    return json.decode(record.partition(b"\t")[0], type=int)
 
 
 def details_of(record: bytes) -> CallDetails:
     """Return the arguments and the conversation ID in a record."""
-    return _decode_details(record.split(b"\t", 3)[2])
+    return _decode_details(b"".join(record.split(b"\t", 3)[2:3]))
 
 
 def verdict_of(record: bytes) -> PermitVerdict:

@@ -30,15 +30,21 @@ from functools import reduce
 from pathlib import Path
 from typing import Final, NamedTuple, cast
 
-from msgspec import MsgspecError
-
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
+from replication._util.sqlite import (
+    CONTENT_ERRORS,
+    advice,
+    connect_existing,
+    connect_private,
+    reports_damage,
+    sqlite_code,
+)
 from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.errors import StorageError
 from replication.node.errors import VerdictLogDamagedError
-from replication.node.storage.volume import file_bytes, is_damage, reporting_full_disk, sqlite_code
+from replication.node.storage.volume import file_bytes, is_damage, reporting_full_disk
 from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.node.tool_calls.verdicts.verdict_index import (
     RECORD,
@@ -150,13 +156,17 @@ CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT
 # The table `marks` has named positions in the sequence of verdict numbers, such as the end of the sealed verdicts.
 _SEALED_END: Final = "SELECT coalesce((SELECT number FROM marks WHERE name = 'sealed'), 0)"
 _SET_MARK: Final = "INSERT OR REPLACE INTO marks VALUES (?, ?)"
-_RAISE_MARK: Final = "INSERT INTO marks VALUES (?, ?) ON CONFLICT DO UPDATE SET number = max(number, excluded.number)"
-_ADD_USAGE: Final = "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes"
-_ADD_COUNT: Final = "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT DO UPDATE SET count = count + excluded.count"
+_RAISE_MARK: Final = (
+    "INSERT INTO marks VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET number = max(number, excluded.number)"
+)
+_ADD_USAGE: Final = (
+    "INSERT INTO usage VALUES (?, ?, ?) ON CONFLICT (enforcer, account) DO UPDATE SET bytes = bytes + excluded.bytes"
+)
+_ADD_COUNT: Final = (
+    "INSERT INTO counts VALUES (?, ?, ?) ON CONFLICT (minute, value) DO UPDATE SET count = count + excluded.count"
+)
 
 _WAL_MAGIC: Final = b"\x37\x7f\x06"
-_RECORD_ERRORS: Final = (MalformedError, MsgspecError)
-_FORMAT_CODES: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 class Segment(NamedTuple):
@@ -302,8 +312,7 @@ class VerdictLog:
         with guarded(path):
             tail = path.with_name(f"{path.name}-tail")
             _reject_unnoticed_damage(path, tail)
-            path.touch(0o600)
-            self._connection = sqlite3.connect(path)
+            self._connection = connect_private(path)
             self._connection.executescript(_TABLES)
             self._limit_wal(MAX_CHECKPOINT_BYTES)
             self.agents = SeenAgentTable(self._connection)
@@ -328,7 +337,7 @@ class VerdictLog:
                 subtree.add(leaf_hash(line_of(record)))
             segment.charge(subtree, _row_bytes(terms, records))
         end = self._end if self._open is None else self._open.end
-        with suppress(ValueError, IndexError, MsgspecError, MalformedError):  # A power failure can leave any bytes.
+        with suppress(*CONTENT_ERRORS):  # A power failure can leave any bytes.
             for line in self._tail.readall().splitlines():
                 name, _, record = line.partition(b"\t")
                 verdict = decode(line_of(record), PermitVerdict)
@@ -477,7 +486,7 @@ class VerdictLog:
         chunk = self._chunk
         if segment is None or chunk is None:
             return
-        with guarded(self._path):
+        with guarded(self._path, reads_records=False):
             with self._connection:
                 sizes = self._insert(chunk, segment.end)
                 self.agents.write()
@@ -770,17 +779,17 @@ def _row_bytes(terms: bytes | bytearray, records: bytes | bytearray) -> int:
 
 
 def _reject_unnoticed_damage(path: Path, tail: Path) -> None:
-    """Raise `ValueError` for an emptied database or an overwritten write-ahead log, which SQLite silently ignores."""
+    """Raise `MalformedError` for an emptied database or an overwritten write-ahead log, which SQLite ignores."""
     with suppress(FileNotFoundError), Path(f"{path}-wal").open("rb") as file:
         if not _WAL_MAGIC.startswith(file.read(len(_WAL_MAGIC))):
-            raise ValueError("the write-ahead log has no header")
+            raise MalformedError("the write-ahead log has no header")
     if tail.exists() and path.exists() and not file_bytes(path):  # The tail is created after the tables.
-        raise ValueError("the file is empty")
+        raise MalformedError("the file is empty")
 
 
 def forget_roots(path: Path, size: int) -> None:
     """Have a stopped node commit its Merkle roots again, if a restore has cut its audit log to `size` entries."""
-    with guarded(path), closing(sqlite3.connect(path)) as connection, connection:
+    with guarded(path), closing(connect_existing(path)) as connection, connection:
         connection.execute("UPDATE segments SET entry = NULL WHERE entry >= ?", (size,))
 
 
@@ -790,25 +799,20 @@ def damage_note(path: Path) -> Path:
 
 
 @contextmanager
-def guarded(path: Path, *, is_query: bool = False) -> Iterator[None]:
-    """Convert a failure to use the verdict log at `path` into a `StorageError`. Damage gets a `damage_note`.
+def guarded(path: Path, *, is_query: bool = False, reads_records: bool = True) -> Iterator[None]:
+    """Convert a failure to use the verdict log at `path` into a `StorageError`. Proven damage gets a `damage_note`.
 
-    A client chooses a query, and must not be able to get the log replaced. An error in a query therefore counts as
-    damage only if it comes from the stored pages or records.
+    A client chooses a query, and must not be able to have the whole file checked at will. An error in a query is
+    therefore examined only if it reports damage. Without `reads_records`, a malformed record is not from the file.
     """
     try:
         with reporting_full_disk(path.parent):
             yield
-    except (sqlite3.Error, OSError, *_RECORD_ERRORS, ValueError, LookupError, TypeError, struct.error) as error:
-        is_stored = isinstance(error, _RECORD_ERRORS) or sqlite_code(error) in _FORMAT_CODES
-        # A stopping node still answers queries after it has closed the log, for which SQLite raises ProgrammingError.
-        if (is_stored or not is_query) and not isinstance(error, sqlite3.ProgrammingError) and is_damage(error, path):
+    except (sqlite3.Error, OSError, *CONTENT_ERRORS, ValueError, LookupError, TypeError, struct.error) as error:
+        if (reports_damage(error) or not is_query) and is_damage(error, path, CONTENT_ERRORS if reads_records else ()):
             # The text of another error can quote the arguments of a tool call.
             problem = str(error) if sqlite_code(error) else "the content is malformed"
             with guarded(path):
                 damage_note(path).write_text(problem, encoding="utf-8")
             raise VerdictLogDamagedError(f"{path} is damaged: {problem}. The node replaces it. Try again.") from error
-        raise StorageError(
-            f"{path} cannot be used: {error}. Check the disk and the file's owner, and restart the node. Do not move "
-            "or delete its data."
-        ) from error
+        raise StorageError(f"{path} cannot be used: {error}. {advice(error)} Then restart the node.") from error

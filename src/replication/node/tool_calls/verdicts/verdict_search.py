@@ -22,6 +22,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
 from replication._util.paths import require_exclusive
+from replication._util.sqlite import connect_existing
 from replication.node.tool_calls.verdicts.verdict_index import (
     agent_terms,
     details_of,
@@ -147,7 +148,7 @@ class SegmentMatches(NamedTuple):
 @contextmanager
 def _snapshot(path: Path) -> Iterator[sqlite3.Connection]:
     require_exclusive(path)
-    with guarded(path, is_query=True), closing(sqlite3.connect(path)) as connection:
+    with guarded(path, is_query=True), closing(connect_existing(path)) as connection:
         connection.execute("BEGIN")  # Read from one snapshot while the node continues to write.
         yield connection
 
