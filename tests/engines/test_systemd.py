@@ -344,6 +344,53 @@ def test_one_voter_passes_the_doctor_and_reloads_its_policy(one_voter: Deploymen
     one_voter.guide("one-voter.md").run("5. Prepare for daily use")
 
 
+def test_one_voter_serves_the_consoles_pages_and_verifies_the_audit_log_there(one_voter: Deployment) -> None:
+    phone = one_voter.phone
+    pages = set(re.findall(r'<a [^>]*href="(/[a-z/]*)"', phone.open("/").text))
+    assert "/audit" in pages
+    assert {page: phone.open(page).status for page in pages} == dict.fromkeys(pages, 200)
+    phone.verify("node-1")
+    wait_until(lambda: 'id="result"' in phone.open("/audit/verification").text, "the verification has ended")
+    assert "The audit log of node-1 is valid</h2>" in phone.open("/audit/verification").text
+
+
+@pytest.mark.parametrize(
+    ("settings", "code"),
+    [
+        ("", 75),
+        ("ProtectProc=default\nUser=nobody\nEnvironment=AGENTS_UID=65534", 75),
+        ("ProtectProc=default\nPrivateUsers=no\nUser=nobody\nEnvironment=AGENTS_UID=65534", 1),
+        (
+            "ProtectProc=default\nPrivateUsers=no\nUser=root\nCapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_READ_SEARCH",
+            1,
+        ),
+    ],
+    ids=["unchanged", "private users", "agents' user", "root"],
+)
+def test_example_executor_finds_a_remaining_process_with_the_settings_that_it_names(
+    one_voter: Deployment, settings: str, code: int
+) -> None:
+    [host] = one_voter.nodes
+    unit = host.read(f"{CLONE}/deploy/systemd/acp-executor@.service").partition("[Install]")[0]
+    sandbox = unit[unit.index("InaccessiblePaths=") :]
+    host.write("/run/decision.json", '{"action": "terminate", "target": "agent-5"}')
+    host.write("/run/supervised.py", host.read(f"{CLONE}/deploy/examples/executors/supervised.py"), 0o644)
+    host.write(
+        "/run/systemd/system/supervised.service",
+        "[Service]\nType=oneshot\nUser=acp-executor\nEnvironment=SECONDS_FOR_PROCESSES=0\n"
+        "StandardInput=file:/run/decision.json\nStandardOutput=truncate:/run/supervised.log\n"
+        f"ExecStart=python3 /run/supervised.py\n{sandbox}{settings}\n",
+    )
+    host.run("systemd-run --unit agent-5 --service-type exec --uid nobody --setenv ACP_AGENT=agent-5 sleep infinity")
+    try:
+        host.run("systemctl daemon-reload; systemctl start supervised", check=False)
+        log = host.read("/run/supervised.log")
+        assert unit_property(host, "supervised", "ExecMainStatus") == str(code), log
+        assert ("still running" if code == 1 else "hidden from this user") in log
+    finally:
+        host.run("systemctl stop agent-5; systemctl reset-failed supervised; rm /run/systemd/system/supervised.service")
+
+
 def test_one_voter_lets_a_phone_stop_and_release_an_agent(one_voter: Deployment) -> None:
     one_voter.phone.stop("agent-7")
     wait_until(lambda: one_voter.agents.run(GATE, check=False, cwd="/").code == 4, "the agent is stopped")

@@ -5,8 +5,8 @@
 
 The supervisor stops the processes. This script only looks for remaining supervisors, and for processes whose inherited
 ACP_AGENT variable names one of the agents. To read their environments, the script must run as root, or as the agents'
-user with that user's ID in AGENTS_UID. A systemd unit needs ProtectProc=default, and a container needs the agents'
-process namespace.
+user with that user's ID in AGENTS_UID. In acp-executor@.service, also set ProtectProc=default and PrivateUsers=no, and
+for root CapabilityBoundingSet=CAP_SYS_PTRACE CAP_DAC_READ_SEARCH. A container needs the agents' process namespace.
 
 The exit code is 0 if no process remains, and 75 if some processes are hidden from the script. It is 1 if a process
 remains after SECONDS_FOR_PROCESSES (default 20), or after five sixths of the action's timeout if that is shorter.

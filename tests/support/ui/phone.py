@@ -56,6 +56,13 @@ class Phone:
         for record in answer:
             self._approve(record)
 
+    def verify(self, voter: str) -> None:
+        """Select the button that verifies a voter's audit log. The result appears at /audit/verification."""
+        self.open("/")
+        form = {"key": self._browser.key("/audit/verification"), "voter": voter}
+        response = self._browser.request("/audit/verification", form)
+        assert response.status == 303, response.text
+
     def _approve(self, record: dict[str, Any]) -> None:
         response = self._submit("/statements", record | {"value": "approve", "signed_ms": time.time_ns() // 10**6})
         assert response.status == 303, response.text

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import sys
 from base64 import b64decode
+from contextlib import suppress
 
 import msgspec
 
@@ -24,7 +25,8 @@ NICENESS = 10
 
 def main() -> None:
     """Verify the export on standard input, and write the result to standard output."""
-    os.nice(NICENESS)
+    with suppress(PermissionError):  # The console's systemd unit forbids it.
+        os.nice(NICENESS)
     genesis = parse_genesis(b64decode(sys.stdin.buffer.readline()))
     result: dict[str, object]
     try:
