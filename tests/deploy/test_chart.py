@@ -401,11 +401,11 @@ def test_policy_files_change_only_their_config_map(releases: Releases) -> None:
 
 def test_prometheus_rule_has_the_projects_alerts(adapted: dict[str, Manifest]) -> None:
     [group] = yaml.load((CHART / "files/alerts.yaml").read_bytes(), yaml.CSafeLoader)["groups"]
-    group["rules"] = [rule for rule in group["rules"] if rule["alert"] != "AcpQuorumAtRisk"]
+    group["rules"] = [rule for rule in group["rules"] if rule.get("alert") != "AcpQuorumAtRisk"]
     for rule in group["rules"]:
-        rule["labels"]["team"] = "security"
+        rule.get("labels", {})["team"] = "security"
     rendered = adapted["PrometheusRule/acp-alerts"]
-    assert (rendered["spec"], rendered["metadata"]["labels"]["release"]) == ({"groups": [group]}, "b")
+    assert (rendered["spec"]["groups"][0], rendered["metadata"]["labels"]["release"]) == (group, "b")
 
 
 def test_service_monitor_gives_each_container_the_job_that_the_alerts_select(adapted: dict[str, Manifest]) -> None:
@@ -424,10 +424,11 @@ def test_service_monitor_gives_each_container_the_job_that_the_alerts_select(ada
         owners = {port["containerPort"]: item["name"] for item in pod["spec"]["containers"] for port in item["ports"]}
         jobs[labels["job"]] = owners[service["ports"][0]["port"]]
     assert sorted(jobs.values()) == ["backup", "intake", "issuer", "node", "publisher"]
-    rules = adapted["PrometheusRule/acp-alerts"]["spec"]["groups"][0]["rules"]
+    rules = [rule for rule in adapted["PrometheusRule/acp-alerts"]["spec"]["groups"][0]["rules"] if "alert" in rule]
     assert {rule["alert"]: jobs[job] for rule in rules for job in re.findall('job="(.+?)"', rule["expr"])} == {
         "AcpNoQuorum": "node",
         "AcpNodeDown": "node",
+        "AcpInternalErrors": "node",
         "AcpIssuerDown": "issuer",
         "AcpBackupOverdue": "backup",
         "AcpIntakeDown": "intake",

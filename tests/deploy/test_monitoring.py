@@ -31,10 +31,17 @@ from replication.node.metrics.exporter import node_metrics
 DIRECTORY = Path(__file__).parents[2] / "deploy" / "monitoring"
 ALERTS = DIRECTORY.parent / "helm/agent-consensus/files/alerts.yaml"
 ADDED_BY_PROMETHEUS = {"cluster", "instance", "job"}
+OTHER_SERIES: dict[str, set[str]] = {
+    "up": set(),
+    "acp_target_missing": set(),
+    "acp_workload_expected": {"namespace", "statefulset"},
+    "kube_statefulset_status_replicas_ready": {"namespace", "statefulset"},
+}
+"""The series that come from Prometheus, recording rules and kube-state-metrics. See test_missing_targets.py."""
 FUNCTIONS = {
     *("sum", "max", "min", "count", "by", "rate", "increase", "time", "floor", "and", "or", "bool", "vector"),
     *("label_values", "histogram_quantile", "predict_linear", "ignoring", "group_left"),
-    *("quantile", "scalar", "topk", "abs", "clamp_max", "clamp_min", "unless", "on", "offset"),
+    *("quantile", "scalar", "topk", "abs", "clamp_max", "clamp_min", "unless", "on", "offset", "min_over_time"),
 }
 NODES = ("a", "b", "c", "d")
 
@@ -51,13 +58,13 @@ def exported_labels() -> dict[str, set[str]]:
     registry.register(StatusListMetrics({"gate": follower}.copy))
     samples = [sample for metric in (*node_metrics(snapshot()), *registry.collect()) for sample in metric.samples]
     declared = {metric.name: set(metric.labels) for metric in (*ISSUER_METRICS, *BACKUP_METRICS, *INTAKE_METRICS)}
-    return {sample.name: set(sample.labels) for sample in samples} | declared | {"up": set()}
+    return {sample.name: set(sample.labels) for sample in samples} | declared | OTHER_SERIES
 
 
 @cache
 def rules() -> list[dict[str, Any]]:
     (group,) = yaml.safe_load(ALERTS.read_text())["groups"]
-    return list(group["rules"])
+    return [rule for rule in group["rules"] if "alert" in rule]
 
 
 def expressions() -> dict[str, str]:
@@ -165,6 +172,11 @@ def policies(kind: str, digest: str, nodes: tuple[str, ...], values: str = "1x60
 
 def reports(values: str, result: str) -> Series:
     return per_node("acp_intake_alerts_total", values, ("a",), source="falco", rule="shell", result=result)
+
+
+def console(ready: str) -> Series:
+    labels = '{namespace="n",statefulset="acp-console"}'
+    return {f"acp_workload_expected{labels}": "1x60", f"kube_statefulset_status_replicas_ready{labels}": ready}
 
 
 MAJORITY: Final = NODES[:3]
@@ -284,6 +296,7 @@ CASES: Final[dict[str, tuple[Series, Series]]] = {
         {'up{job="agent-consensus-intake"}': "0x60"},
         {'up{job="agent-consensus-intake"}': "1x60"},
     ),
+    "AcpWorkloadDown": (console("1x20 0x40"), console("1x24 0 1x40")),
     "AcpStatusListUnusable": (
         per_node("acp_status_list_unusable", "0x28 1x9", cause="stale"),
         per_node("acp_status_list_unusable", "0x60"),
@@ -324,6 +337,14 @@ MORE_CASES: Final[dict[str, tuple[str, bool, Series]]] = {
     "only voter": ("AcpQuorumAtRisk", False, dict.fromkeys(cluster(NODES[:1]), "1x60")),
     "refused report": ("AcpIntakeUnusableAlerts", True, reports("0x28 1x9", "refused")),
     "drop after a restart": ("AcpIntakeDroppedAlerts", True, reports("7x27 _ 2x9", "dropped")),
+    "crash loop": ("AcpWorkloadDown", True, console("1 0 " * 30)),
+    "first error": ("AcpInternalErrors", True, UP | per_node("acp_rpcs_total", "_x28 1x9", code="INTERNAL")),
+    "old error": ("AcpInternalErrors", False, UP | per_node("acp_rpcs_total", "_x15 1x40", code="INTERNAL")),
+    "error before the first scrape": (
+        "AcpInternalErrors",
+        False,
+        dict.fromkeys(UP, "_x28 1x9") | per_node("acp_rpcs_total", "_x28 1x9", code="INTERNAL"),
+    ),
     "steady denials": ("AcpDenialSpike", False, denials("0+50x60")),
     "first denials": ("AcpDenialSpike", True, denials("_x26 0+20x30")),
     "one old call": ("AcpReviewBacklog", True, per_node("acp_pending_call_age_seconds", "0+60x60")),

@@ -114,7 +114,7 @@ def test_alerts_link_only_to_existing_runbook_sections() -> None:
     (group,) = yaml.safe_load((ROOT / "deploy/helm/agent-consensus/files/alerts.yaml").read_text(encoding="utf-8"))[
         "groups"
     ]
-    runbooks = " ".join(rule["annotations"]["runbook"] for rule in group["rules"])
+    runbooks = " ".join(rule["annotations"]["runbook"] for rule in group["rules"] if "alert" in rule)
     destinations = re.findall(r"deploy/[\w/.#-]*\w", runbooks)
     assert len(destinations) > 5
     assert [link for link in destinations if is_broken(link, ROOT / "README.md")] == []

@@ -273,10 +273,11 @@ serviceMonitor:
   metricRelabelings: []
 
 # A PrometheusRule with the alerts in files/alerts.yaml. The alerts cover every release that a Prometheus scrapes, so
-# enable them in only one of those releases.
+# enable them in only one of those releases. Every other release with a ServiceMonitor gets a PrometheusRule that only
+# lists its pods, so that the alerts notice a missing one.
 prometheusRule:
   enabled: false
-  # The labels by which your Prometheus selects PrometheusRules.
+  # The labels by which your Prometheus selects PrometheusRules. Default without the alerts: `serviceMonitor.labels`.
   labels: {}
   # More labels for every alert, such as the team to which Alertmanager routes it.
   additionalRuleLabels: {}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -24,9 +25,10 @@ class RejectedValuesError(Exception):
     """Helm refused to render the chart."""
 
 
-def render(values: Manifest, release: str = "acp") -> dict[str, Manifest]:
-    """Return the objects of a release in the namespace `security`, by KIND/NAME."""
+def render(values: Manifest, release: str = "acp", kinds: Sequence[str] = ()) -> dict[str, Manifest]:
+    """Return the objects of a release in the namespace `security`, by KIND/NAME. The cluster has further `kinds`."""
     options = ["--namespace=security", f"--kube-version={OLDEST_KUBERNETES}.0", "--values=-"]
+    options += [f"--api-versions={kind}" for kind in kinds]
     result = subprocess.run(
         [program("helm"), "template", release, str(CHART), *options],
         input=json.dumps(values),

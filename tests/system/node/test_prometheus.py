@@ -146,5 +146,6 @@ def test_alerts_about_agents_and_policies_evaluate_and_stay_silent(prometheus: P
     (group,) = prometheus.get("rules")["groups"]
     assert {rule["health"] for rule in group["rules"]} == {"ok"}
     section = "#respond-to-alerts-about-agents-and-policies"
-    states = {rule["state"] for rule in group["rules"] if rule["annotations"]["runbook"].endswith(section)}
+    alerts = [rule for rule in group["rules"] if rule["type"] == "alerting"]
+    states = {rule["state"] for rule in alerts if rule["annotations"]["runbook"].endswith(section)}
     assert states == {"inactive"}

@@ -3,9 +3,32 @@
 #
 # Every voter judges every tool call. Alerts about agents therefore use the median of the nodes, which counts each call
 # once and which a faulty minority cannot move. The inner sum gives each node one value, however many series it exports.
+#
+# A target that leaves service discovery has no `up` series at all, so the first two rules derive `acp_target_missing`.
 groups:
   - name: agent-consensus
     rules:
+      - record: acp_targets
+        expr: count by (cluster, job) (up{job=~"agent-consensus(-issuer|-intake|-backup|-list)?"})
+      # The chart declares its targets as `acp_target_expected`, which also covers those that never appeared. Any other
+      # job should have as many targets as in the last day. Sidecars come and go, so their job only must not be empty.
+      - record: acp_target_missing
+        expr: >-
+          (acp_target_expected unless on (cluster, job, instance) up unless on (cluster, job, namespace, pod) up)
+          or
+          (
+            (
+              (max_over_time(up{job=~"agent-consensus(-issuer|-intake|-backup)?"}[1d]) >= bool 0)
+              unless on (cluster, job, instance) up
+              unless on (cluster, job) acp_targets >= max_over_time(acp_targets[1d])
+            )
+            or
+            label_replace(
+              (max_over_time(acp_targets{job="agent-consensus-list"}[1d]) > bool 0) unless acp_targets,
+              "instance", "every address", "", ""
+            )
+          )
+          unless on (cluster, job) max_over_time(acp_target_expected[25h])
       - alert: AcpDenialSpike
         expr: >-
           quantile by (cluster) (0.5, sum by (cluster, instance) (increase(acp_permit_verdicts_total{value="deny"}[5m]))) > 10
@@ -78,7 +101,9 @@ groups:
           description: Only {{ $value }} nodes are signing and can reach a quorum.
           runbook: deploy/docs/operate/troubleshooting.md#the-cluster-is-down
       - alert: AcpNoQuorum
-        expr: max by (cluster) (acp_has_quorum) == 0 or sum by (cluster) (up{job="agent-consensus"}) == 0
+        expr: >-
+          max by (cluster) (acp_has_quorum) == 0
+          or sum by (cluster) (up{job="agent-consensus"} or 0 * acp_target_missing{job="agent-consensus"}) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -94,12 +119,12 @@ groups:
           description: The node is not signing or cannot reach a quorum. Its /readyz endpoint returns the reason.
           runbook: deploy/docs/operate/troubleshooting.md#recover-a-node
       - alert: AcpNodeDown
-        expr: up{job="agent-consensus"} == 0
+        expr: up{job="agent-consensus"} == 0 or acp_target_missing{job="agent-consensus"}
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: Node {{ $labels.instance }} is down.
-          description: Prometheus cannot scrape the node. The process or its host is down, or the metrics address is wrong.
+          description: Prometheus cannot scrape the node. The process or its host is down, it is missing from service discovery, or the metrics address is wrong.
           runbook: deploy/docs/operate/troubleshooting.md#recover-a-node
       - alert: AcpDivergence
         expr: acp_voter_diverged == 1
@@ -195,7 +220,7 @@ groups:
           description: The process retries, and works until its certificate expires. Its log has the cause.
           runbook: deploy/docs/operate/membership.md#renew-a-tls-certificate
       - alert: AcpIssuerDown
-        expr: up{job="agent-consensus-issuer"} == 0
+        expr: up{job="agent-consensus-issuer"} == 0 or acp_target_missing{job="agent-consensus-issuer"}
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -210,7 +235,7 @@ groups:
           description: Every TLS certificate that the issuer has signed expires by then. The rotation needs the root CA.
           runbook: deploy/docs/operate/membership.md#rotate-the-issuers-key
       - alert: AcpBackupOverdue
-        expr: acp_backup_overdue_seconds > 3600 or up{job="agent-consensus-backup"} == 0
+        expr: acp_backup_overdue_seconds > 3600 or up{job="agent-consensus-backup"} == 0 or acp_target_missing{job="agent-consensus-backup"}
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -242,7 +267,13 @@ groups:
           description: The peer is connected but cannot keep up. When the queue reaches 4096 messages, the oldest messages are dropped.
           runbook: deploy/docs/operate/troubleshooting.md#diagnose-slowness-and-internal-errors
       - alert: AcpInternalErrors
-        expr: sum by (cluster, instance) (increase(acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[10m])) > 0
+        # The series of a method and a code begins with its first error, in which Prometheus sees no increase.
+        expr: >-
+          sum by (cluster, instance) (
+            increase(acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"}[10m]) > 0
+            or (acp_rpcs_total{code=~"INTERNAL|UNKNOWN|DATA_LOSS"} unless acp_rpcs_total offset 10m)
+            and on (cluster, instance) up{job="agent-consensus"} offset 10m == 1
+          ) > 0
         labels: {severity: warning}
         annotations:
           summary: Calls to {{ $labels.instance }} are failing with internal errors.
@@ -273,7 +304,7 @@ groups:
           description: The list has passed half of its maximum age. At the maximum age, gates without another source deny all agents.
           runbook: deploy/docs/operate/troubleshooting.md#fix-a-stale-status-list
       - alert: AcpStatusListServiceDown
-        expr: up{job="agent-consensus-list"} == 0
+        expr: up{job="agent-consensus-list"} == 0 or acp_target_missing{job="agent-consensus-list"}
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -343,10 +374,21 @@ groups:
           description: An alert was malformed, a rule failed on it, or the cluster refused its proposal. The intake's log has the cause.
           runbook: deploy/docs/operate/troubleshooting.md#fix-alerts-that-do-not-reach-the-voters
       - alert: AcpIntakeDown
-        expr: up{job="agent-consensus-intake"} == 0
+        expr: up{job="agent-consensus-intake"} == 0 or acp_target_missing{job="agent-consensus-intake"}
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: The intake at {{ $labels.instance }} is down.
           description: It proposes neither new alerts nor those in its queue. Senders that do not retry lose their alerts, unless they reach another replica.
           runbook: deploy/docs/operate/troubleshooting.md#fix-alerts-that-do-not-reach-the-voters
+      # The console and the notifier serve no metrics. The chart declares them, and kube-state-metrics reports on them.
+      - alert: AcpWorkloadDown
+        expr: >-
+          acp_workload_expected and on (namespace) kube_statefulset_status_replicas_ready
+          unless on (namespace, statefulset) min_over_time(kube_statefulset_status_replicas_ready[2m]) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The StatefulSet {{ $labels.namespace }}/{{ $labels.statefulset }} has no pod that stays ready.
+          description: Approvers cannot vote in a console that is down, and do not learn of pending calls from a notifier that is down.
+          runbook: deploy/docs/operate/kubernetes.md#monitor-with-the-prometheus-operator

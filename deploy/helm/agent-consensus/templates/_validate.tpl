@@ -153,7 +153,8 @@
 {{- define "acp.validateMonitoring" }}
 {{- range $path, $values := pick .Values "serviceMonitor" "prometheusRule" }}
   {{- if not $values.enabled }}
-    {{- include "acp.rejectIfSet" (dict "path" $path "value" (omit $values "enabled") "reason" (printf "without %s.enabled" $path)) }}
+    {{- $unused := ternary (omit $values "enabled") (omit $values "enabled" "labels") (empty $.Values.serviceMonitor.enabled) }}
+    {{- include "acp.rejectIfSet" (dict "path" $path "value" $unused "reason" (printf "without %s.enabled" $path)) }}
   {{- end }}
 {{- end }}
 {{- $monitor := .Values.serviceMonitor }}
