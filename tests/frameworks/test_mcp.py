@@ -3,6 +3,7 @@
 import asyncio
 import shlex
 import socket
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -12,7 +13,7 @@ from uuid import UUID, uuid4
 import httpx2
 import pytest
 import uvicorn
-from mcp import Client, MCPError
+from mcp import Client, MCPError, StdioServerParameters
 from mcp.client.streamable_http import streamable_http_client
 from mcp.server.auth.provider import AccessToken
 from mcp.server.auth.settings import AuthSettings
@@ -21,8 +22,9 @@ from mcp.server.mcpserver.exceptions import ToolError
 from mcp_types import ElicitResult, InputRequiredResult
 from pydantic import AnyHttpUrl, BaseModel, ConfigDict, Field
 from tests.support.dev_cluster import dev_cluster
+from tests.support.enforcer import mcp_task_server
 from tests.support.enforcer.pending_calls import new_agent, pending_evidence, pending_ids, quarantine, restrict
-from tests.support.enforcer.permits import approvers_decide
+from tests.support.enforcer.permits import approvers_decide, bank_cluster, running_sidecar
 from tests.support.guides import terminal
 from tests.support.real_cluster import Cluster, until
 from tests.support.waiting import eventually
@@ -158,6 +160,32 @@ def test_tool_that_is_redefined_after_a_full_transcript_loses_its_labels(
     with InProcessClient(tmp_path / "mail.toml") as permits:
         protect_server(server, permits, "mail", wait=False)
         asyncio.run(run())
+
+
+async def send_to_results_of_tasks(server: Any) -> list[str]:
+    async with Client(server, extensions=[mcp_task_server.ClientTasks()]) as client:
+        results: Any = [await client.call_tool(tool, {}) for tool in ("find", "browse")]
+        return [await call(client, {"to": result.content[0].text}, "send") for result in results]
+
+
+def test_server_gives_the_result_of_a_task_the_trust_of_its_tool(tmp_path: Path) -> None:
+    server = mcp_task_server.task_server()
+    (tmp_path / "mail.toml").write_text(mcp_task_server.POLICY)
+    with InProcessClient(tmp_path / "mail.toml") as permits:
+        protect_server(server, permits, "mail", wait=False, conversation=lambda _: "one")
+        assert asyncio.run(send_to_results_of_tasks(server)) == ["ran", "pending"]
+
+
+def test_proxy_gives_the_result_of_a_task_the_trust_of_its_tool(tmp_path: Path) -> None:
+    policy = mcp_task_server.POLICY.partition("\n")[2]
+    with bank_cluster(tmp_path, policy_text=policy) as cluster, running_sidecar(cluster) as sidecar:
+        proxy = ["-m", "replication.cli", "mcp", "proxy", "--agent=mail", "--wait=0", f"--sidecar={sidecar.address}"]
+        server = StdioServerParameters(
+            command=sys.executable,
+            args=[*proxy, "--", sys.executable, "-P", mcp_task_server.__file__],
+            env={"ACP_SIDECAR_TOKEN": sidecar.token("mail")},
+        )
+        assert asyncio.run(send_to_results_of_tasks(server)) == ["ran", "pending"]
 
 
 class Job(BaseModel):

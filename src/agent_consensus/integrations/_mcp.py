@@ -14,11 +14,12 @@ import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.client import PermitClient
+from agent_consensus.collection.content import mcp_result, untrusted
 from agent_consensus.errors import (
     AgentBlockedError,
     InvalidToolCallError,
@@ -27,6 +28,8 @@ from agent_consensus.errors import (
     PermitPendingError,
     PermitUnavailableError,
 )
+from agent_consensus.formats.transcripts import TranscriptEntry
+from agent_consensus.integrations._collector import Collector
 from agent_consensus.integrations._common import Enforcement
 from agent_consensus.protocol import outcome_of
 from agent_consensus.results import AgentStatus, GateResult, Permit
@@ -66,8 +69,13 @@ UNGATED_METHODS: Final = frozenset({"ping", "notifications/cancelled", "tasks/ca
 METHOD_PREFIX: Final = "mcp:"
 """The prefix of the tool name under which voters see a message that is not a tool call."""
 
-CONTENT_METHODS: Final = frozenset({"tools/call", "resources/read", "prompts/get", "tasks/result"})
+CONTENT_METHODS: Final = frozenset({"tools/call", "resources/read", "prompts/get"})
 """The methods whose results a client gives to the model."""
+
+TASK_METHODS: Final = frozenset(
+    {"tasks/get", "tasks/result", "tasks/list", "tasks/cancel", "notifications/tasks", "notifications/tasks/status"}
+)
+"""The methods with which a server reports on a call that it runs as a task, in versions 2025-11-25 and 2026-07-28."""
 
 ENVELOPE_KEYS: Final = frozenset(
     f"io.modelcontextprotocol/{name}" for name in ("protocolVersion", "clientInfo", "clientCapabilities", "logLevel")
@@ -165,6 +173,42 @@ def remember(table: dict[K, V], key: K, value: V) -> None:
     table[key] = value
     if len(table) > MAX_REMEMBERED:
         del table[next(iter(table))]
+
+
+class ResultRecorder:
+    """Adds results to transcripts. A task's result counts as that of the call that created the task, and only once.
+
+    Everything else about a task is untrusted text: its status, its requests for input, its error, and its result if
+    the call is unknown.
+    """
+
+    def __init__(self, collector: Collector) -> None:
+        self._collector = collector
+        self._calls: dict[tuple[str, str], tuple[str, str]] = {}
+        """The tool and the call ID of each task, by its conversation and its ID."""
+
+    def add_response(self, conversation: str, content: Mapping[str, Any], tool: str, call_id: str) -> None:
+        """Add the response to a call, which is a result, a JSON-RPC error or a new task."""
+        task = content if content.get("resultType") == "task" else not content.get("content") and content.get("task")
+        if isinstance(task, dict):
+            remember(self._calls, (conversation, repr(task.get("taskId"))), (tool, call_id))
+            self.add_report(conversation, content)
+        else:
+            self._collector.add_entries(conversation, lambda: mcp_result(content, tool, call_id))
+
+    def add_report(self, conversation: str, content: Mapping[str, Any], method: str = "", params: Any = None) -> None:
+        """Add the content of one of the `TASK_METHODS`, unless the transcript has it already."""
+        if method == "tasks/result" and (params or {}).keys() - {"_meta"} == {"taskId"}:
+            # Only the request names the task. A server could take a further key, such as "taskid", for its name.
+            content = {"taskId": params["taskId"], "status": "completed", "result": content}
+        self._collector.exchanges(conversation, self._entries(conversation, content))
+
+    def _entries(self, conversation: str, task: Mapping[str, Any]) -> Iterator[TranscriptEntry]:
+        omitted = {"lastUpdatedAt", "ttl", "ttlMs", "pollInterval", "pollIntervalMs"}  # These can differ at each poll.
+        if task.get("status") == "completed" and isinstance(task.get("result"), dict):
+            yield from mcp_result(task["result"], *self._calls.get((conversation, repr(task.get("taskId"))), ("", "")))
+            omitted.add("result")
+        yield untrusted({name: value for name, value in task.items() if name not in omitted})
 
 
 class CallWaiter:

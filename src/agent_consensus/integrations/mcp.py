@@ -26,7 +26,7 @@ from mcp_types import CallToolResult, TextContent
 
 from agent_consensus.calls import ToolCall, permit_error
 from agent_consensus.client import Gate, PermitClient
-from agent_consensus.collection.content import declaration, mcp_result
+from agent_consensus.collection.content import declaration
 from agent_consensus.errors import (
     CallerError,
     PermitDeniedError,
@@ -170,6 +170,7 @@ class _ServerProtection:
         self._wait_seconds = _mcp.DEFAULT_WAIT_SECONDS if self._default.wait is None else self._default.wait_seconds()
         client = self._default.client
         self._waiter = None if client is None else _mcp.CallWaiter(client, self._wait_seconds)
+        self._results = _mcp.ResultRecorder(self._default.collector)
         self._caller: ContextVar[_Sender | None] = ContextVar("mcp_caller", default=None)
         self._waiting: dict[tuple[str, str], tuple[ToolCall, asyncio.Event]] = {}
         self._are_exemptions_checked = False
@@ -229,10 +230,9 @@ class _ServerProtection:
         if ctx.method in _mcp.CONTENT_METHODS:
             self._record_call(caller)
             tool, _ = _mcp.call_of(ctx.method, ctx.params)
-            self._default.collector.add_entries(
-                caller.history_key,
-                lambda: mcp_result(result if isinstance(result, dict) else _as_json(result), tool, caller.call_id),
-            )
+            self._results.add_response(caller.history_key, _as_json(result), tool, caller.call_id)
+        elif ctx.method in _mcp.TASK_METHODS:
+            self._results.add_report(caller.history_key, _as_json(result), ctx.method, ctx.params)
 
     def _record_call(self, caller: _Sender) -> None:
         """Add a request to the transcript once: before its first tool runs, or else before its result."""
@@ -386,6 +386,8 @@ def _declare(tool: Tool) -> list[TranscriptEntry]:
 
 
 def _as_json(response: Any) -> Any:
+    if response is None or isinstance(response, dict):
+        return response or {}
     return response.model_dump(mode="json", by_alias=True, exclude_none=True)
 
 

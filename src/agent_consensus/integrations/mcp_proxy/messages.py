@@ -173,8 +173,10 @@ def error_response(request_id: object, code: int, text: str, data: Message | Non
 
 
 def continues_call(params: object) -> bool:
-    """Return whether a request continues a call whose tool has started, and has kept state from an earlier round."""
-    return isinstance(params, dict) and params.get("requestState") is not None
+    """Return whether a request continues a tool that has started, with an earlier round's state or a task's input."""
+    return isinstance(params, dict) and (
+        params.get("requestState") is not None or params.keys() >= {"taskId", "inputResponses"}
+    )
 
 
 def refusal(request: Message, error: PermitError) -> Message:

@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from agent_consensus.calls import ToolCall
 from agent_consensus.client import PermitClient
-from agent_consensus.collection.content import mcp_result, untrusted
+from agent_consensus.collection.content import untrusted
 from agent_consensus.errors import InvalidToolCallError, PermitError, PermitUnavailableError
 from agent_consensus.integrations import _mcp
 from agent_consensus.integrations._common import Enforcement
@@ -124,6 +124,7 @@ class McpProxy:
         self._server = server
         self._enforcement = Enforcement(permits, settings.agent, transcript=settings.transcript)
         self._waiter = _mcp.CallWaiter(permits, settings.wait_seconds)
+        self._results = _mcp.ResultRecorder(self._enforcement.collector)
         self._conversation = settings.conversation or secrets.token_hex(16)
         self._tasks = asyncio.TaskGroup()
         self._waiting: dict[str, _WaitingMessage] = {}
@@ -297,7 +298,8 @@ class McpProxy:
             else:
                 params = messages.normalize_params(params)
                 values = {name: value for name, value in params.items() if name != "_meta"}
-                await self._admit(_mcp.METHOD_PREFIX + request["method"], values, params)
+                has_started = messages.continues_call(params)
+                await self._admit(_mcp.METHOD_PREFIX + request["method"], values, params, has_started=has_started)
                 self._forward(request | {"params": params})
         except PermitError as error:
             self._client.send(messages.refusal(request, error))
@@ -388,7 +390,7 @@ class McpProxy:
             for _ in range(MAX_TOOL_PAGES):
                 page = (await self._ask_server("tools/list", params))["result"]
                 self._declare(page["tools"])
-                if not page.get("nextCursor"):
+                if page.get("nextCursor") is None:  # An empty string is a cursor like any other.
                     return
                 params = params | {"cursor": page["nextCursor"]}
         raise PermitUnavailableError("The MCP server did not list its tools. Check the server's log, and try again.")
@@ -419,7 +421,10 @@ class McpProxy:
         if method == "notifications/tools/list_changed":
             self._list_version += 1
         # A list_changed notification has no content, and a client that misses one keeps an outdated list.
-        return method.endswith("/list_changed") or await self._gate_allows(method)
+        passes = method.endswith("/list_changed") or await self._gate_allows(method)
+        if passes and method in _mcp.TASK_METHODS and isinstance(message.get("params"), dict):
+            self._results.add_report(self._conversation, message["params"])
+        return passes
 
     async def _server_request(self, request: Message) -> bool:
         try:
@@ -450,19 +455,20 @@ class McpProxy:
 
     def _record(self, request: Message, response: Message, call_id: str) -> None:
         """Add the content that the client receives to the transcript."""
-        collector = self._enforcement.collector
         method = request.get("method", "unknown")
         content = response.get("result", response)
-        fields = content if isinstance(content, dict) else {}
+        fields = content if isinstance(content, dict) else {"error": content}
         # The method is not checked, because a client may pair a response with another request than the proxy does.
         if isinstance(fields.get("tools"), list):
             self._declare(fields["tools"])
         if fields.get("instructions"):
-            collector.exchanges(self._conversation, [untrusted(fields["instructions"])])
-        if method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
+            self._enforcement.collector.exchanges(self._conversation, [untrusted(fields["instructions"])])
+        if method in _mcp.TASK_METHODS:
+            self._results.add_report(self._conversation, fields, method, request.get("params"))
+        elif method in _mcp.CONTENT_METHODS or method not in GATE_ONLY_METHODS | _mcp.UNGATED_METHODS:
             tool, _ = _mcp.call_of(method, request.get("params"))
-            entries = partial(mcp_result, content, self._qualified(tool), call_id or self._record_call(request))
-            collector.add_entries(self._conversation, entries)
+            call_id = call_id or self._record_call(request)
+            self._results.add_response(self._conversation, fields, self._qualified(tool), call_id)
 
     async def _gate_allows(self, method: str) -> bool:
         try:
