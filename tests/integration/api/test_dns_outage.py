@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
 
 import grpc
@@ -140,16 +141,23 @@ def test_closed_client_leaves_no_probe(dns: MockDns, opened: list[Any]) -> None:
     asyncio.run(work())
 
 
-def test_slow_handshake_outlasts_many_probe_intervals(dns: MockDns) -> None:
-    async def work() -> None:
-        async with running(Net()) as (a, b, _):
+def test_probe_finishes_a_handshake_that_outlasts_many_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(channels, "POLL_SECONDS", 0.005)
+    monkeypatch.setattr(channels, "POLLS_PER_PROBE", 2)
+
+    async def work(dns_port: int) -> None:
+        async with running(Net()) as (a, b, _), asyncio.timeout(WAIT_SECONDS):
             proxy = LinkProxy("a", "b", ("127.0.0.1", int(b.address.rpartition(":")[2])))
             await proxy.start()
             proxy.impair("slow", Impairment(delay_ms=100))
-            a.links.set_peers({"b": f"node.test:{proxy.port}"})
-            await eventually(lambda: dns.lookups > LOOKUPS, WAIT_SECONDS)
-            dns.address = "127.0.0.1"
-            await eventually(lambda: a.connected == ["b"], WAIT_SECONDS)
+            settings = a.links.credentials.channel, channels.channel_options("b")
+            async with grpc.aio.secure_channel(
+                f"dns://127.0.0.1:{dns_port}/node.test:{proxy.port}", *settings
+            ) as stuck:
+                connect = partial(grpc.aio.secure_channel, f"127.0.0.1:{proxy.port}", *settings)
+                assert not await channels.wait_until_reachable(stuck, connect)
+            assert proxy.counts["connections"] == 1
             await proxy.stop()
 
-    asyncio.run(work())
+    with mock_dns() as server:
+        asyncio.run(work(server.server_address[1]))
