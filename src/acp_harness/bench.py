@@ -219,7 +219,7 @@ reason = "measurement"
 def bench(
     nodes: Annotated[int, typer.Option(help="Number of voters.", min=1, max=100)] = 4,
     clients: Annotated[int, typer.Option(help="Number of concurrent proposals.", min=1)] = 1,
-    seconds: Annotated[float, typer.Option(help="Duration of the measurement in seconds.", min=0.1)] = 10.0,
+    seconds: Annotated[float, typer.Option(help="Duration of the measurement.", min=0.1)] = 10.0,
     spread: Annotated[
         bool, typer.Option("--spread/--one-node", help="Spread the clients over all nodes, or use only the first node.")
     ] = True,

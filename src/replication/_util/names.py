@@ -1,4 +1,4 @@
-"""The syntax of identifiers for voters, requests and TLS certificates.
+"""The syntax of identifiers for voters, requests and TLS certificates, and of lists of names.
 
 An identifier matches ``[A-Za-z0-9._-]{1,64}``. It is limited to ASCII so that identifiers that look alike are almost
 always equal, and so that every identifier is safe in a log line, a URI and a file name. Actions and targets have their
@@ -25,3 +25,14 @@ def is_voter_id(text: object) -> bool:
     The names ``.`` and ``..`` are excluded, because tools create a directory for each voter.
     """
     return is_id(text) and text not in (".", "..")
+
+
+def split_names(text: str, *, has_paths: bool = False) -> list[str]:
+    """Split a list at commas and blanks, and drop empty items. Double quotes keep an item whole.
+
+    A URL keeps its commas, unless another URL follows. With `has_paths`, an item keeps the blanks after its first
+    slash, as in the agent `crew/Triage Agent`.
+    """
+    url = r"https?://(?:[^\s,]|,(?=[^\s,])(?!https?://))*+"
+    path = r"[^\s,/]*+/(?:\s*+[^\s,])*+|" if has_paths else ""
+    return [quoted or item for quoted, item in re.findall(rf'"([^"]+)"(?![^\s,])|({url}|{path}[^\s,]+)', text)]

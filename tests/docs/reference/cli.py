@@ -20,6 +20,26 @@ MIN_SHARING_COMMANDS = 3
 
 Row = tuple[str, str]
 
+VALUES = (
+    (
+        "Duration",
+        "Numbers with the units `ms`, `s`, `m`, `h`, `d` and `w`, such as `90s`, `1.5h`, `1h30m` or `1 h 30 min`. "
+        "A number alone means seconds, or days for `--days`. `--cooldown`, `--every`, `--expires` and `--lifetime` "
+        "need a unit.",
+    ),
+    (
+        "Time",
+        "An age such as `1h` or `4 min ago`, `2026-01-31`, `2026-01-31 14:00:00 UTC`, ISO 8601, or Unix time in "
+        "seconds or milliseconds. Without an offset, it is in UTC. `14:00` means today. `--until` includes the whole "
+        "day, minute or second that it names, also for a grant.",
+    ),
+    (
+        "List, shown as `NAME,...`",
+        "Items with commas or blanks between them, a repeated option, or both. An agent's name keeps the blanks after "
+        "a slash, as in `crew/Triage Agent`. Double quotes keep any name whole: `--agent '\"Support Bot\"'`.",
+    ),
+)
+
 
 @cache
 def programs() -> dict[str, Any]:
@@ -43,6 +63,8 @@ def render() -> Iterator[str]:
     yield from _command("acp")
     yield "## Shared options"
     yield "Each command names the shared options that it takes."
+    yield "### Durations, times and lists"
+    yield table(("Value", "Forms"), VALUES)
     yield "### Connection options"
     yield table(("Option", "Description"), _connection_options())
     yield "### Common options"

@@ -62,7 +62,7 @@ def test_selection_of_a_period_has_what_was_proposed_or_decided_in_it(proposed_m
         ("1970-01-02T00:00:00", (DAY_MS, DAY_MS + 999)),
         ("1970-01-02T00:00:00.000", (DAY_MS, DAY_MS)),
         ("1970-01-02 00:00:00 UTC", (DAY_MS, DAY_MS + 999)),
-        ("1970-01-02T02:00+02:00", (DAY_MS, DAY_MS + 999)),
+        ("1970-01-02T02:00+02:00", (DAY_MS, DAY_MS + 59_999)),
         ("2d", (DAY_MS, DAY_MS)),
     ],
 )

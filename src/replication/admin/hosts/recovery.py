@@ -11,7 +11,6 @@ others prove, so one source that knows of a change exposes a history that retire
 
 from __future__ import annotations
 
-import datetime as dt
 import itertools
 import shutil
 import time
@@ -30,6 +29,7 @@ from replication._util.paths import read_bytes, real_path, require_exclusive
 from replication.admin.errors import RecoveryError
 from replication.admin.hosts.backup_restore import genesis_of_backup, replayed
 from replication.admin.hosts.backups import back_up
+from replication.api.renewal import describe_seconds
 from replication.enforcer.gate.cache import StatusListCache
 from replication.errors import ReplicationError, VerificationError
 from replication.node.setup.directory import NodeDirectory
@@ -91,7 +91,7 @@ class RecoverySource:
     def age(self) -> str:
         """The time since `time_ms` as text, which is "unknown" if the source has no block or a clock was wrong."""
         seconds = round(time.time() - self.time_ms / 1000)
-        return str(dt.timedelta(seconds=seconds)) if self.time_ms and seconds >= 0 else "unknown"
+        return describe_seconds(seconds) if self.time_ms and seconds >= 0 else "unknown"
 
 
 @dataclass(frozen=True, slots=True)

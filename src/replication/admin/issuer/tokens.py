@@ -158,7 +158,8 @@ def parse_token(text: str) -> Token:
 
 def token_command(role: Role, name: str, agents: Iterable[str]) -> str:
     """Return the command that creates a token, for error messages."""
-    options = "".join(f" --agent {shell_quote(agent)}" for agent in agents)
+    items = (f'"{agent}"' if {" ", ","} & set(agent) else agent for agent in agents)  # See `split_names`.
+    options = "".join(f" --agent {shell_quote(item)}" for item in items)
     return f"acp admin issuer token {role.value} {name}{options}"
 
 

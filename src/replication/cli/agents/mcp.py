@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from replication.cli.common.main import ExitCode
-from replication.cli.common.options import MAX_SECONDS, parse_agent_name
+from replication.cli.common.options import parse_agent_name
 from replication.cli.common.output import note
 from replication.errors import CallerError
 from replication.node.setup.log_lines import configure_logging
@@ -32,7 +32,7 @@ def proxy(
         "ADDRESS",
     ] = None,
     namespace: Annotated[str | None, "Name of the server. Voters then see each tool as NAME.TOOL.", "NAME"] = None,
-    wait: Annotated[float, "Time in seconds that a call waits for approvers before it returns as pending."] = 25.0,
+    wait: Annotated[float, "Time that a call waits for approvers before it returns as pending."] = 25.0,
     conversation: Annotated[
         str | None,
         "ID that keeps pending calls across restarts. Give each client its own ID. Default: one ID for each run.",
@@ -63,8 +63,6 @@ def proxy(
             "The server is a URL, but the proxy runs a program that uses stdio. Put a bridge before the URL: "
             f"acp mcp proxy --agent {agent} -- npx mcp-remote URL. See deploy/docs/agents/typescript-mcp-http.md."
         )
-    if not 0 <= wait <= MAX_SECONDS:
-        raise CallerError(f"--wait {wait:g} is out of range. Specify a number of seconds from 0 to {MAX_SECONDS}.")
     if "" in (namespace, conversation):
         raise CallerError("--namespace or --conversation is empty. Specify a value, or omit the option.")
     settings = ProxySettings(

@@ -32,13 +32,8 @@ def supervise(
     ] = None,
     grace: Annotated[
         float,
-        typer.Option(
-            help=(
-                "Grace period in seconds when no valid status list is available. The program is suspended "
-                "during this period and killed when it ends."
-            ),
-            min=0,
-        ),
+        "Grace period when no valid status list is available. The program is suspended during this period and killed "
+        "when it ends.",
     ] = 60.0,
     user: Annotated[
         str | None,

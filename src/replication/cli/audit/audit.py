@@ -135,7 +135,7 @@ def _skip_archived(client: Client, start: int) -> int:
 
 def _entry_row(entry: EntryInfo, membership: Membership | None) -> tuple[object, ...]:
     actor = receipt_signer(entry.actor_id, membership) if entry.event_type == AuditEventType.EXECUTE else entry.actor_id
-    time = moment(entry.time_ms, "%m-%d %H:%M:%S UTC")
+    time = moment(entry.time_ms)
     return entry.sequence, time, entry.event_type, entry.proposal_id, actor, summarize_entry(read_entry(entry))
 
 

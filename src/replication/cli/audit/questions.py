@@ -59,10 +59,7 @@ def select(
     agents: Sequence[str] | None, actions: Sequence[str] | None, since: str | None, until: str | None
 ) -> ProposalFilter:
     """Return the selection that the filter options describe, or raise `UsageError` if one is invalid."""
-    # An action has no capitals, commas or blanks, so a value with them would match nothing.
-    names = ",".join(actions or ()).lower().replace(",", " ").split()
-    if actions and not names:
-        raise UsageError("--action is empty. Specify an action such as quarantine, or omit the option.")
+    names = [name.lower() for name in actions or ()]  # An action has no capitals.
     for name in sorted(set(names) - _STANDARD_ACTIONS):  # The voting rules can add actions, so it may be right.
         for meant in get_close_matches(name, _STANDARD_ACTIONS, 1, 0.8):
             warn(f"{name!r:.80} is not a standard action. For {meant}, correct --action.")

@@ -49,7 +49,7 @@ class ConnectionOptions:
     ] = None
     endpoint: Annotated[list[str] | None, "Address of a node to try first. Can be repeated.", "[ID=]HOST:PORT"] = None
     node: Annotated[str | None, "Node that signs a change, or the only node to read from.", "ID"] = None
-    timeout: Annotated[float, "Request timeout in seconds, including retries."] = 10.0
+    timeout: Annotated[float, "Request timeout, including retries."] = 10.0
 
     def with_defaults(self) -> ConnectionOptions:
         """Return these options, with the default cluster filled in if the user did not select a cluster.

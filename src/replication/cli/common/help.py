@@ -77,6 +77,8 @@ def _write_help(command: TyperCommand | TyperGroup, ctx: Any, formatter: Any) ->
     for heading, rows in _sections(command, ctx).items():
         with formatter.section(heading):
             formatter.write_dl(rows)
+    if any(parameter.metavar in ("DURATION", "DAYS") for parameter in command.params):
+        formatter.write("\nWrite a duration with units, such as 500ms, 90s, 10m, 1.5h, 1h30m or 7d.\n")
     if text.examples:
         formatter.write(f"\n{EXAMPLES_HEADING}\n")
         formatter.write("".join(f"  {example}\n" for example in text.examples))

@@ -2,22 +2,21 @@
 
 Declare an option as ``name: Annotated[type, "help"] = default``, optionally with a metavar after the help text. Use
 `typer.Option` for any other setting. `typer_adapter` reads these declarations, and adds the options of `connection`.
+It gives every `float` option the parser of durations, and every `list[str]` option that of names.
 """
 
 from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated, Final, Literal
+from typing import Annotated, Literal
 
 import typer
 
 from replication._util.limits import format_proposal_id
+from replication._util.names import split_names
 from replication.cli.common.output import is_interactive, note
 from replication.errors import CallerError
-
-MAX_SECONDS: Final = 10 * 365 * 24 * 3600
-"""The longest accepted duration: ten years. A larger value is almost certainly in the wrong unit."""
 
 JsonOption = Annotated[bool, typer.Option("--json", help="Output in JSON format.")]
 DirectoryOption = Annotated[Path | None, typer.Option("--dir", envvar="ACP_DIR", help="Cluster directory.")]
@@ -77,7 +76,7 @@ WaitOption = Annotated[bool, "Wait until the proposal is decided or its voting w
 WindowOption = Annotated[
     float | None,
     (
-        "Voting window in seconds, or 0 for no limit. If you set a shorter window than the cluster's "
+        "Voting window, or 0 for no limit. If you set a shorter window than the cluster's "
         "default, a proposal that is still undecided at the end expires. Default: set by the voting rules."
     ),
 ]
@@ -100,7 +99,34 @@ def normalize_proposal_id(value: str | None) -> str | None:
     return format_proposal_id(int(match[1])) if match else value
 
 
-def parse_agent_name(value: str | list[str] | None) -> str | list[str] | None:
+def parse_names(param: typer.CallbackParam, value: list[str] | None) -> list[str]:
+    """Return the items of a repeatable option, each of whose values can be a list.
+
+    Raises:
+        CallerError: The option has no item. An omitted option often means "all", which the user has not asked for.
+    """
+    has_paths = str(param.metavar).startswith(("AGENT", "NAME"))
+    names = [name for text in value or () for name in split_names(text, has_paths=has_paths)]
+    if value and not names:
+        raise CallerError(f"{param.opts[0]} is empty. Specify a value, or omit the option.")
+    if doubtful := [name for name in names if " " in name and f'"{name}"' not in " ".join(value or ())]:
+        note(f"{param.opts[0]} takes {doubtful[0]!r:.100} as one name. To give several, separate them with commas.")
+    return names
+
+
+def parse_single_name(param: typer.CallbackParam, value: str) -> str:
+    """Return the name in a parameter that takes only one, or raise `CallerError` if it may be a list."""
+    if quoted := re.fullmatch(r'"([^"]+)"', value):
+        return quoted[1]
+    if "," in value:
+        raise CallerError(
+            f"{param.opts[0]} takes one name, but {value!r:.100} looks like a list. Run the command for each name. If "
+            """the comma is part of the name, add double quotes, as in '"a,b"'."""
+        )
+    return value
+
+
+def parse_agent_name(param: typer.CallbackParam, value: str | list[str] | None) -> str | list[str] | None:
     """Convert agent names from the form that commands display to the form that the cluster stores.
 
     Every parameter that names an agent has this callback.
@@ -109,8 +135,8 @@ def parse_agent_name(value: str | list[str] | None) -> str | list[str] | None:
         CallerError: A name is invalid.
     """
     if isinstance(value, list):
-        return [stored_agent_name(text) for text in value]
-    return None if value is None else stored_agent_name(value)
+        return [stored_agent_name(text) for text in parse_names(param, value)]
+    return None if value is None else stored_agent_name(parse_single_name(param, value))
 
 
 def stored_agent_name(text: str) -> str:
@@ -135,16 +161,6 @@ def is_entered(ctx: typer.Context, name: str | None) -> bool:
     return getattr(ctx.get_parameter_source(name or ""), "name", "") == "COMMANDLINE"
 
 
-def to_milliseconds(seconds: float | None, option: str) -> int | None:
-    """Convert the value of a duration option from seconds to whole milliseconds, passing None through.
-
-    Raises:
-        CallerError: The value is negative or greater than `MAX_SECONDS`.
-    """
-    if seconds is None:
-        return None
-    if not 0 <= seconds <= MAX_SECONDS:
-        raise CallerError(
-            f"{option} {seconds:g} is out of range. Specify a number of seconds from 0 (no limit) to {MAX_SECONDS}."
-        )
-    return round(seconds * 1000)
+def to_milliseconds(seconds: float | None, option: str = "") -> int | None:
+    """Convert the value of a duration option from seconds to whole milliseconds, passing None through."""
+    return None if seconds is None else round(seconds * 1000)

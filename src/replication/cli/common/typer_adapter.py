@@ -17,10 +17,11 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 
 import typer
 
+from replication._util.times import UNIT_MS, parse_duration_ms
 from replication.cli.common.completion import voter_ids
 from replication.cli.common.connection import SIGNS, ConnectionOptions
 from replication.cli.common.host_service import SIGNING_USERS, RunAsService, switch_to_owner
-from replication.cli.common.options import JsonOption
+from replication.cli.common.options import JsonOption, parse_names
 from replication.cli.common.output import print_results
 from replication.errors import CallerError
 
@@ -91,19 +92,28 @@ def as_command(function: Callable[..., Any]) -> Callable[..., int]:
 
 
 def _with_typer_info(parameter: inspect.Parameter) -> inspect.Parameter:
-    """Convert a plain help text in a parameter's annotation to a `typer.Option`, and add a default metavar.
+    """Convert a plain help text in a parameter's annotation to a `typer.Option`, and add a metavar and a parser.
 
-    Boolean options get no --no- form.
+    Boolean options get no --no- form. A `float` is a duration in seconds, or in days if that is its metavar. A
+    `list[str]` is a list of names, unless its metavar ends with PATH or POLICY, because a file name can have commas.
     """
     if get_origin(parameter.annotation) is not Annotated:
         return parameter
     kind, info, *metavar = get_args(parameter.annotation)
+    option, is_argument = f"--{parameter.name.replace('_', '-')}", isinstance(info, typer.models.ArgumentInfo)
     if isinstance(info, str):
-        names = [f"--{parameter.name.replace('_', '-')}"] if kind is bool else []
-        info = typer.Option(*names, help=info, metavar=metavar[0] if metavar else None)
+        info = typer.Option(*([option] if kind is bool else []), help=info, metavar=metavar[0] if metavar else None)
     if info.metavar is None:
-        is_argument = isinstance(info, typer.models.ArgumentInfo)
         info.metavar = parameter.name.upper() if is_argument else _default_metavar(parameter.name, kind)
+    if kind in (float, float | None):
+        unit = "d" if info.metavar == "DAYS" else "s"
+        limits = {"min_ms": (info.min or 0) * UNIT_MS[unit]} | (
+            {"max_ms": info.max * UNIT_MS[unit]} if info.max else {}
+        )
+        info.parser = lambda text: parse_duration_ms(str(text), option, unit, **limits) / UNIT_MS[unit]
+        parameter = parameter.replace(default=parameter.default and f"{parameter.default:g}{unit}")
+    elif kind == list[str] | None and not is_argument and not info.metavar.endswith(("PATH", "POLICY")):
+        info.callback, info.metavar = info.callback or parse_names, info.metavar.removesuffix(",...") + ",..."
     return parameter.replace(annotation=Annotated[kind, info])
 
 
@@ -113,4 +123,4 @@ def _default_metavar(name: str, kind: Any) -> str | None:
         kind = get_args(kind)[0]
     if kind is Path:
         return "DIR" if name.endswith(("dir", "directory")) else "FILE"
-    return {int: "N", float: "SECONDS", str: name.upper()}.get(kind)
+    return {int: "N", float: "DURATION", str: name.upper()}.get(kind)

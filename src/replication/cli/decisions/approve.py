@@ -64,8 +64,8 @@ def approve(
     proposal_id: CallArgument = None,
     until: Annotated[
         str | None,
-        "End of a grant for each value without a trusted origin: a date in UTC, or a duration such as 30d. Default: "
-        "no grant.",
+        "End of a grant for each value without a trusted origin: its last day in UTC, or a duration such as 30d. "
+        "Default: no grant.",
         "DATE",
     ] = None,
     reason: ReasonOption = "",

@@ -76,7 +76,7 @@ def dev(
     listen: Annotated[
         str | None, "Additional address of the sidecar, for callers with a token: HOST:PORT or unix:PATH.", "ADDRESS"
     ] = None,
-    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 60.0,
+    timeout: Annotated[float, "Time to wait for the cluster to become ready."] = 60.0,
     watch: Annotated[bool, "Stop no call in this run, and print the calls that the policy would have stopped."] = False,
     sample: Annotated[bool, "Run a sample agent against the running cluster, from a second terminal."] = False,
     as_json: JsonOption = False,

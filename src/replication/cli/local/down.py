@@ -13,7 +13,7 @@ from replication.cli.common.output import CommandResult, note
 
 def down(
     directory: DirectoryOption = None,
-    timeout: Annotated[float, "Time in seconds to wait for a graceful shutdown before killing the nodes."] = 10.0,
+    timeout: Annotated[float, "Time to wait for a graceful shutdown before killing the nodes."] = 10.0,
 ) -> CommandResult:
     """Stop all nodes of a cluster on this machine.
 

@@ -31,8 +31,8 @@ def init(
     nodes: Annotated[int, "Number of voters. 4 voters tolerate one fault, and 7 tolerate two."] = 4,
     name: Annotated[str, "Display name of the cluster."] = "agent-consensus",
     hosts: Annotated[
-        str, "Comma-separated HOST or HOST:PORT of each node, or one host for all nodes. Default: this machine."
-    ] = "",
+        list[str] | None, "Address of each node, or one host for all nodes. Default: this machine.", "HOST[:PORT]"
+    ] = None,
     base_port: Annotated[
         int | None, "Port of the first node. Default: free ports on this machine, or 7001 with --hosts.", "PORT"
     ] = None,
@@ -70,7 +70,7 @@ def init(
         directory,
         nodes=nodes,
         name=name,
-        hosts=[host.strip() for host in hosts.split(",")] if hosts else (),
+        hosts=hosts or (),
         base_port=base_port,
         policy=settings,
         executors=executor or (),

@@ -84,7 +84,7 @@ def up(
     rules: RulesOption = None,
     base_port: Annotated[int | None, "Port of the first node in a new cluster. Default: free ports.", "PORT"] = None,
     detach: Annotated[bool, "Run the nodes in the background, and exit when the cluster is ready."] = False,
-    timeout: Annotated[float, "Time in seconds to wait for the cluster to become ready."] = 30.0,
+    timeout: Annotated[float, "Time to wait for the cluster to become ready."] = 30.0,
 ) -> Iterator[CommandResult]:
     """Start a cluster on this machine.
 

@@ -29,7 +29,7 @@ def renew(
     ] = None,
     days: Annotated[
         float | None,
-        typer.Option(help="Validity period of the TLS certificate in days. Default: 365.", metavar="DAYS", min=0.0001),
+        typer.Option(help="Validity period of the certificate. Default: 365d.", metavar="DAYS", min=0.0001, max=36500),
     ] = None,
     rotate_key: Annotated[
         bool, "Replace the key of an operator or administrator too. Nodes that pin the old key must pin the new key."

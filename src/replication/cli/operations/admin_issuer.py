@@ -35,7 +35,6 @@ from replication.admin.issuer.tokens import Token
 from replication.admin.local.rules_file import read_founding_options
 from replication.cli.common import installed_host
 from replication.cli.common.options import (
-    MAX_SECONDS,
     RecoveryOption,
     RoleName,
     RulesOption,
@@ -107,7 +106,7 @@ def create(
             token_dir=token_dir,
         )
     plan = IssuerPlan(address, parse_lifetime(lifetime), cluster)
-    expires_ms = parse_duration(expires or DEFAULT_EXPIRES, "--expires")
+    expires_ms = parse_duration_ms(expires or DEFAULT_EXPIRES, "--expires")
     ca_dir = _select_ca_dir(ca_dir, issuer_dir)
     plan.check()
     if issuer_dir is None:
@@ -206,7 +205,7 @@ def token(
         acp admin issuer token node node-3 --replace --expires 10m --issuer-dir issuer
     """
     directory = open_issuer(issuer_dir)
-    expires_ms = parse_duration(expires or DEFAULT_EXPIRES, "--expires")
+    expires_ms = parse_duration_ms(expires or DEFAULT_EXPIRES, "--expires")
     created = administration.draft_token(directory, Role(role), name, agent or (), expires_ms)
     if service_account is not None:
         reject_options("a token with --service-account does not expire", expires=expires)
@@ -359,7 +358,7 @@ def rotate(
     issuer_dir: IssuerDirOption = None,
     ca_dir: CaDirOption = None,
     days: Annotated[
-        float, typer.Option(help="Validity period of the new intermediate CA in days.", metavar="DAYS", min=0.0001)
+        float, typer.Option(help="Validity period of the new intermediate CA.", metavar="DAYS", min=0.0001, max=36500)
     ] = INTERMEDIATE_DAYS,
 ) -> CommandResult:
     """Replace the issuer's intermediate CA, and copy the current root CAs to the issuer.
@@ -424,20 +423,9 @@ def _select_ca_dir(ca_dir: Path | None, issuer_dir: Path | None) -> Path:
     return ca_dir
 
 
-def parse_duration(text: str, option: str) -> int:
-    """Convert the value of a duration option to milliseconds, or raise `CallerError`."""
-    duration_ms = parse_duration_ms(text, option)
-    if duration_ms > MAX_SECONDS * 1000:
-        raise CallerError(f"{option} {text:.80} is longer than ten years. Check the unit.")
-    return duration_ms
-
-
 def parse_lifetime(text: str) -> int:
     """Convert the value of --lifetime to milliseconds, or raise `CallerError`."""
-    lifetime_ms = parse_duration(text, "--lifetime")
-    if lifetime_ms < MIN_LIFETIME_MS:
-        raise CallerError(f"--lifetime {text} leaves no time for a renewal. Use at least {MIN_LIFETIME_MS // 1000}s.")
-    return lifetime_ms
+    return parse_duration_ms(text, "--lifetime", min_ms=MIN_LIFETIME_MS)
 
 
 def _warnings(directory: IssuerDirectory) -> list[str]:

@@ -128,7 +128,7 @@ def propose_change(
     """
     membership = client.voters()
     evidence = json.loads(encode(change))
-    window_ms = to_milliseconds(window, "--window")
+    window_ms = to_milliseconds(window)
     proposal = submit_proposal(client, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
     if not proposal.decided:
         messages = describe_update(f"Created {proposal.id}", proposal, membership, epochs_for(client, proposal))

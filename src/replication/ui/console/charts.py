@@ -83,7 +83,7 @@ def stacked_chart(start_ms: int, interval_ms: int, series: Sequence[Series]) -> 
     columns = list(zip(*(item.counts for item in series), strict=True))
     top_count = _round_up(max(map(sum, columns), default=0))
     span_ms = interval_ms * len(columns)
-    time_format = "%m-%d %H:%M" if span_ms >= DAY_MS else "%H:%M" if interval_ms % 60_000 == 0 else "%H:%M:%S"
+    time_format = "%b %d, %H:%M" if span_ms >= DAY_MS else "%H:%M" if interval_ms % 60_000 == 0 else "%H:%M:%S"
     step = 100 / max(len(columns), 1)
     bars = tuple(
         Bar(

@@ -527,7 +527,7 @@ def test_count_calls_with_false_counts_and_missed_calls_returns_the_true_counts(
 def test_parse_time_reads_ages_and_dates_and_rejects_other_text() -> None:
     texts = "90s", "1h30m", "999w", "1970-01-02", "1970-01-01T02:00:00+01:00"
     assert [parse_time(text, 10**7) for text in texts] == [9_910_000, 4_600_000, 1, 86_400_000, 3_600_000]
-    for text in ("", "1", "-1h", "1 h", "yesterday"):
+    for text in ("", "1", "-1h", "1 H", "yesterday"):
         with pytest.raises(UsageError):
             parse_time(text, 10**7)
 

@@ -18,6 +18,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, encode_name,
 from agent_consensus.results import AgentStatus
 from replication._util.codec import digest_of
 from replication._util.limits import MAX_TEXT
+from replication._util.names import split_names
 from replication.api.client import new_request_id
 from replication.api.incidents import SHARED_RELEASE
 from replication.api.messages.voting import ProposalInfo
@@ -195,4 +196,4 @@ def _read_proposal(form: Mapping[str, str], release_needs_reason: bool) -> tuple
 
 def _patterns(text: str) -> list[str]:
     """Split tool patterns at commas and white space, so that `a b` is not one pattern that matches nothing."""
-    return list(dict.fromkeys(text.replace(",", " ").split()))
+    return list(dict.fromkeys(split_names(text)))

@@ -60,7 +60,8 @@ async function masked(reason, failure = "Nothing was signed.") {
 async function approveGrants(form, pair, reason) {
   const requests = [...form.querySelectorAll("[data-request]:checked")].map((box) => JSON.parse(box.dataset.request));
   if (!requests.length) throw new Error("No value is selected, so the call was not allowed. Select a value.");
-  const ends = Number(form.elements.ends_ms?.value ?? form.elements.until.valueAsNumber);
+  // The grant includes the chosen day, as in `parse_end_time`.
+  const ends = Number(form.elements.ends_ms?.value ?? form.elements.until.valueAsNumber + 86400000 - 1);
   const submit = async (path, record) =>
     post(path, { signed: await signed(pair, record) }, "The call was not allowed, because a grant failed:");
   for (const request of requests) {
