@@ -21,7 +21,8 @@ run only code that you trust with the voter's key.
 The modules of this package are internal:
 
 * `engine`: the input types. `result` has the outcome, and `voter` calls the voter function.
-* `cel`: the compilation of one CEL condition, and the variables that conditions can use.
+* `cel`: the compilation of one CEL condition, and the variables that conditions can use. `cel_syntax` finds its tokens
+  and calls, and `cel_corrections` replaces the engine's functions that deviate from the language definition.
 * `worker`: the child process that keeps a slow or crashing policy from stopping the node. `worker_main` is its
   program, `worker_pipe` is the node's end of it, and `waiting` runs the evaluations that wait for the network.
 * `file`: the policy file. `checks` has its checks of tool calls.
