@@ -13,7 +13,7 @@ from tests.support.dev_cluster import until
 from replication.protocol.schema.tool_calls.grants import Grant
 
 NEXT_WEEK = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=7)
-NEXT_WEEK_MS = int(NEXT_WEEK.timestamp()) * 1000
+NEXT_WEEK_MS = int(NEXT_WEEK.timestamp()) * 1000 + 86_400_000 - 1  # The grant includes that day.
 
 
 def after_ticket(dev: Office, agent: str) -> Conversation:

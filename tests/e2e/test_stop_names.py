@@ -94,7 +94,7 @@ def test_pattern_or_list_is_refused_unless_it_is_literal_or_released(cluster: Cl
 
 
 def test_list_in_one_tool_pattern_is_refused_but_stays_valid_in_a_log(cluster: Cluster) -> None:
-    refusal = cluster.acp("propose", "restrict", "t2", "--deny", "send_* pay_*")
+    refusal = cluster.acp("propose", "restrict", "t2", "--deny", "send_*;pay_*")
     assert (refusal.code, refusal.err.count("looks like a list")) == (ExitCode.USAGE, 1)
     with cluster.client() as client:
         for pattern in "send_* pay_*", "send_*;pay_*", "send_*\u00a0pay_*", "send_*\uff0cpay_*":

@@ -33,6 +33,6 @@ def split_names(text: str, *, has_paths: bool = False) -> list[str]:
     A URL keeps its commas, unless another URL follows. With `has_paths`, an item keeps the blanks after its first
     slash, as in the agent `crew/Triage Agent`.
     """
-    url = r"https?://(?:[^\s,]|,(?=[^\s,])(?!https?://))*+"
-    path = r"[^\s,/]*+/(?:\s*+[^\s,])*+|" if has_paths else ""
+    url = r"https?://(?:[^\s,]|,(?=[^\s,])(?!https?://))*"
+    path = r"[^\s,/]*/(?:\s*[^\s,])*|" if has_paths else ""
     return [quoted or item for quoted, item in re.findall(rf'"([^"]+)"(?![^\s,])|({url}|{path}[^\s,]+)', text)]

@@ -22,7 +22,7 @@ UNIT_MS: Final = {
 
 _NUMBER: Final = r"(?:[0-9]{1,30}(?:\.[0-9]{0,30})?|\.[0-9]{1,30})(?:e[+-]?[0-9]{1,2})?"
 _PART: Final = f"({_NUMBER}) ?({'|'.join(UNIT_MS)})"
-_DURATION: Final = f"{_PART}(?:,? ?{_PART})*+"
+_DURATION: Final = f"{_PART}(?:,? ?{_PART})*"
 _TIME: Final = (
     r"(?P<date>[0-9]{4}-?[0-9]{2}-?[0-9]{2})"
     r"(?:[Tt ](?P<clock>[0-9]{2}(?::?[0-9]{2}){0,2})(?P<fraction>[.,][0-9]+)? ?(?P<zone>[Zz]|[+-][0-9:]{2,8})?)?"
