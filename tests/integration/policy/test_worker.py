@@ -48,7 +48,7 @@ def decide(incident):
 """
 RULES = r"""
 [[proposal]]
-when = '''evidence.all.exists(x, evidence.log.matches("(\\w{1,50}[.]){2}evil"))'''
+when = '''evidence.all.exists(x, evidence.log.matches("a[ab]{900}a[ab]{900}evil"))'''
 vote = "reject"
 reason = "evil"
 [[proposal]]
@@ -57,7 +57,7 @@ vote = "approve"
 reason = "sure"
 """
 SLOW: dict[str, Any] = {"all": [1] * 1_000, "log": "a" * 60_000, "score": 1}
-"""Evidence within the size limit on which one rule takes half a minute."""
+"""Evidence within the size limit on which one rule takes minutes."""
 
 
 def incident(proposer: str = "node-1", **evidence: object) -> ProposalInput:
