@@ -26,16 +26,25 @@ x-health: &health
   start_period: 5m
 
 # The entry point joins the cluster, and then runs the service's command. The join token comes from .env, or else from
-# the service `setup`. On a volume that has already joined, `acp join` needs neither the issuer nor a valid token.
+# the service `setup`. On a volume that has already joined, `acp join` needs neither the issuer nor a valid token. It
+# would leave a later token unused, so the volume keeps a digest of the first.
 x-member: &member
   <<: *container
   entrypoint:
     - sh
     - -ec
     - |
-      file=/token/token
+      file=/token/token directory=$${ACP_NODE_DIR:-$$ACP_DIR} record=/var/lib/acp/token.sha256
+      digest=$$(echo "$$JOIN_TOKEN" | sha256sum)
+      [ -e "$$directory/genesis.json" ] || rm -f $$record
+      if [ -n "$$JOIN_TOKEN" ] && [ -s $$record ] && [ "$$(cat $$record)" != "$$digest" ]; then
+          echo "error: The join token in .env has changed, but this service has already joined. Remove the token from" \
+              ".env, and start again. To use the token, then pass it to 'acp join --rejoin' in this service." >&2
+          exit 1
+      fi
       if [ -n "$$JOIN_TOKEN" ]; then file=/tmp/token; echo "$$JOIN_TOKEN" > $$file; fi
-      acp join --wait --token-file $$file --dir "$${ACP_NODE_DIR:-$$ACP_DIR}" $$JOIN_OPTIONS
+      acp join --wait --token-file $$file --dir "$$directory" $$JOIN_OPTIONS
+      [ -s $$record ] || echo "$$digest" > $$record
       exec "$$@"
     - sh
 
@@ -49,11 +58,71 @@ x-unchanged: &unchanged |
   exit 1
 
 services:
+  # Refuses a name in .env or COMPOSE_PROFILES that Compose would ignore, and exits.
+  # It sees all of .env, so it has neither a network nor a volume, and prints no value but a profile.
+  settings:
+    <<: *container
+    restart: "no"
+    network_mode: none
+    healthcheck: {disable: true}
+    env_file: [{path: .env, required: false}]
+    environment: {COMPOSE_PROFILES: "${COMPOSE_PROFILES:-}"}
+    command:
+      - python
+      - -Ic
+      - |
+        import difflib, os, re, sys
+
+        PROFILES = ["issuer", "voter", "backup", "sidecar", "console", "notifier", "intake"]
+        READERS = {
+            "COMPOSE_PROFILES": PROFILES,
+            "ACP_IMAGE": PROFILES,
+            "ACP_HOST": ["voter"],
+            "ACP_ISSUER_HOST": ["issuer"],
+            "ACP_AGENTS": ["issuer"],
+            # The first host may keep the URL after its console and its sidecar have moved.
+            "ACP_CONSOLE_URL": ["console", "sidecar", "issuer"],
+            "ACP_NODE_JOIN_TOKEN": ["voter"],
+            "ACP_SIDECAR_JOIN_TOKEN": ["sidecar"],
+            "ACP_CONSOLE_JOIN_TOKEN": ["console"],
+            "ACP_NOTIFIER_JOIN_TOKEN": ["notifier"],
+            "ACP_INTAKE_JOIN_TOKEN": ["intake"],
+        }
+        active = {name.strip() for name in os.environ["COMPOSE_PROFILES"].split(",")} - {""}
+        errors = [
+            f"COMPOSE_PROFILES has the unknown profile {name!r}. Choose from {','.join(PROFILES)}, with commas between them."
+            for name in sorted(active - {*PROFILES, "*"})
+        ]
+        for name in sorted(os.environ.keys() - {"ACP_CONTAINER"}):  # The image sets that variable.
+            if name not in READERS and re.match("(?i)ACP|APC_|COMPOSE.PROFIL", name):
+                meant = difflib.get_close_matches(name.upper(), READERS, 1, 0.8)
+                fix = f"Correct it to {meant[0]}" if meant else f"Choose from {', '.join(READERS)}"
+                errors.append(f"{name} in .env is not a setting. {fix}, or remove it.")
+            # Without COMPOSE_PROFILES, the profiles come from --profile, which no container can see.
+            elif name in READERS and os.environ[name] and active and active <= {*PROFILES} - {*READERS[name]}:
+                errors.append(
+                    f"{name} in .env has no effect without the profile {READERS[name][0]}. Remove it, or add that "
+                    "profile to COMPOSE_PROFILES if this host should run the service."
+                )
+        sys.exit("\n".join(f"error: {error}" for error in errors) or None)
+
+  # Makes `docker compose up` wait for that check on every host. Compose stops the services that depend on `settings`
+  # after each edit of .env, so the voter and the sidecar must not be among them.
+  settings-ok:
+    <<: *container
+    depends_on:
+      settings: {condition: service_completed_successfully}
+    network_mode: none
+    healthcheck: {<<: *health, test: [CMD, "true"]}
+    command: [sleep, infinity]
+
   # Creates the certificate authority (CA) and the first host's join tokens, and exits. No other service mounts the
   # root CA's key.
   setup:
     <<: *container
     profiles: [issuer]
+    depends_on:
+      settings: {condition: service_completed_successfully}
     restart: "no"
     network_mode: none
     healthcheck: {disable: true}
@@ -71,8 +140,8 @@ services:
       - |
         umask 077
         set -f
-        : "$${ACP_AGENTS:?Set it in .env to the names of your agents.}"
         names=$$(printf '%s\n' $$(printf %s "$$ACP_AGENTS" | tr , ' ') | sort -u)
+        : "$${names:?Set ACP_AGENTS in .env to the names of your agents.}"
         agents=$$(printf ' --agent %s' $$names)
         create="acp admin issuer create --ca-dir /root-ca/ca --address $${ACP_ISSUER_HOST:?Set it in .env to a name of this host.}:7443"
         deliver() {
@@ -93,7 +162,8 @@ services:
         [ -s /tokens/node/token ] || $$create --voter node-1 $$founding --token-dir /root-ca/tokens --expires 30d
         deliver node cat /root-ca/tokens/node-1.token
         # Comments and layout are not a change of the rules.
-        rules=$$(python -c 'import sys, json, tomllib; print(json.dumps(tomllib.load(sys.stdin.buffer), sort_keys=True))' \
+        rules=$$(python -c 'import sys, json; from replication._util.toml import read_toml
+        print(json.dumps(read_toml(sys.stdin.buffer.read(), dict, "rules.toml"), sort_keys=True))' \
             < /config/rules.toml) || rules=unreadable
         sh -ec "$$UNCHANGED" /root-ca/rules.toml "$$rules" "The voters decide on new rules, after 'acp admin rules propose'."
         sh -ec "$$UNCHANGED" /root-ca/ACP_ISSUER_HOST "$$ACP_ISSUER_HOST" "To move the issuer, point that DNS name at its new host."

@@ -75,7 +75,8 @@ def test_compose_services_are_hardened_and_open_only_tls_ports(services: dict[st
         assert set(re.findall(r"0\.0\.0\.0\W+(\d+)", str(service))) <= {"7001", "7443", "8443"}
         assert "--trust-issuer" not in str(service)
         assert name == "setup" or not {"user", "cap_add"} & set(service)
-    assert services["setup"]["network_mode"] == "none"
+    assert services["setup"]["network_mode"] == services["settings"]["network_mode"] == "none"
+    assert [name for name, service in services.items() if "env_file" in service] == ["settings"]
 
 
 def test_trial_publishes_only_on_loopback_and_shares_no_keys() -> None:
@@ -91,7 +92,7 @@ def test_trial_publishes_only_on_loopback_and_shares_no_keys() -> None:
 def test_compose_services_share_no_keys_or_tokens(services: dict[str, dict[str, Any]]) -> None:
     readers = defaultdict[str, list[str]](list)
     for name, service in services.items():
-        for volume, _, *options in (mount.split(":") for mount in service["volumes"]):
+        for volume, _, *options in (mount.split(":") for mount in service.get("volumes", ())):
             readers[volume].append(name)
             is_read_only = bool(options) and "ro" in options[0].split(",")
             assert is_read_only or name in (volume, "setup", "backup")

@@ -210,6 +210,25 @@ def test_up_with_other_agents_fails_until_the_setting_is_restored(team: Team) ->
     compose(team.first, "up --wait")
 
 
+def test_up_with_a_setting_that_it_would_ignore_fails_and_keeps_the_voter(team: Team) -> None:
+    host, voter = team.first, compose(team.first, "ps --quiet node")
+    started = f"docker inspect --format '{{{{.State.Running}}}} {{{{.State.StartedAt}}}}' {voter}"
+    before, settings = host.output(started), host.read(f"{DIRECTORY}/.env") + "\n"
+    for line, service, message in (
+        ("ACP_AGNETS=agent-9", "settings", "Correct it to ACP_AGENTS"),
+        ("ACP_INTAKE_JOIN_TOKEN=acp1.x", "settings", "without the profile intake"),
+        ("ACP_SIDECAR_JOIN_TOKEN=acp1.x", "sidecar", "The join token in .env has changed"),
+    ):
+        host.write(f"{DIRECTORY}/.env", settings + line)
+        assert not host.succeeds(f"cd {DIRECTORY} && docker compose up --wait")
+        assert message in compose(host, f"logs {service}")
+        assert host.output(started) == before
+    host.write(f"{DIRECTORY}/.env", "\ufeff" + settings.replace("\n", "\r\n"))  # as Windows saves it
+    compose(host, "up --wait")
+    host.write(f"{DIRECTORY}/.env", settings)
+    assert team.outcomes() == ["allowed", "denied"]
+
+
 @pytest.mark.parametrize("loss", ["snapshot", "volume", "host"])
 def test_restore_of_the_only_voter_keeps_the_cluster_the_phone_and_a_later_hold(team: Team, loss: str) -> None:
     host, volume = team.first, "/var/lib/docker/volumes/agent-consensus_node/_data/node"
@@ -268,7 +287,7 @@ def test_intake_proposes_an_alert_and_listens_only_on_loopback(team: Team) -> No
     assert team.first.output("ss -Hltn 'sport = 8095' | awk '{print $4}'") == "127.0.0.1:8095"
     compose(team.first, f"exec node acp vote {proposal} reject")
     compose(team.first, "rm --stop --force intake")
-    team.first.run("sed -i '/^COMPOSE_PROFILES=/s/,intake//' .env", cwd=DIRECTORY)
+    team.first.run("sed -i '/^COMPOSE_PROFILES=/s/,intake//; /^ACP_INTAKE/d' .env", cwd=DIRECTORY)
 
 
 def test_growth_takes_twelve_commands_and_refuses_no_permit(team: Team) -> None:
@@ -291,7 +310,8 @@ def test_moved_console_and_agents_keep_the_phone(team: Team, lab: Lab) -> None:
     compose(team.other, "up --wait")
     team.guide.run(MOVE, blocks=[1])
     lab.point(CONSOLE, team.other)
-    assert set(compose(team.first, "config --services").split()) == {"setup", "issuer", "node", "backup", "sidecar"}
+    services = set(compose(team.first, "config --services").split())
+    assert services == {"settings", "settings-ok", "setup", "issuer", "node", "backup", "sidecar"}
     team.review(team.other)
 
 

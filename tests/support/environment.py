@@ -30,8 +30,8 @@ NOT_RUN: Final = "NOT RUN: "
 
 STANDARD_PROGRAMS: Final = """
     awk base64 basename bash cat chgrp chmod chown cp cut date dd dirname echo env false grep head id install ln ls make
-    mkdir mkfifo mktemp mv printf readlink realpath rm rmdir sed seq sh sleep sort stat tail tee test timeout touch tr
-    true truncate uname wc
+    mkdir mkfifo mktemp mv printf readlink realpath rm rmdir sed seq sh sha256sum sleep sort stat tail tee test timeout
+    touch tr true truncate uname wc
     """.split()  # noqa: SIM905
 """The programs that the README requires: bash, make, awk, grep, sed and coreutils."""
 

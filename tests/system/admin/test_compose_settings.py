@@ -75,6 +75,9 @@ def test_setup_refuses_only_a_change_that_it_would_ignore(host: Host) -> None:
     rules = host.root / "config/rules.toml"
     rules.write_text("# Another comment.\n" + rules.read_text())
     assert not host.refusal("setup", ACP_AGENTS="crew, agent-7")
+    assert "Set ACP_AGENTS" in host.refusal("setup", ACP_AGENTS=" , ")
+    rules.write_text("\ufeff" + rules.read_text(), newline="\r\n")
+    assert not host.refusal("setup")
     assert "ACP_AGENTS has changed" in host.refusal("setup", ACP_AGENTS="agent-7 crew agent-9")
     assert "It was: 127.0.0.1" in host.refusal("setup", ACP_ISSUER_HOST="localhost")
     rules.write_text(rules.read_text().replace("@bob", "@dana"))
@@ -100,3 +103,5 @@ def test_voter_refuses_another_name_and_sidecar_gets_the_listed_agents(host: Hos
             token = host.acp("admin", "issuer", "token", "enforcer", "agents-1", *options).stdout.strip()
             assert agents("--rejoin", token) == ["agent-9"]
         assert "ACP_HOST has changed" in host.refusal("node", ACP_HOST="localhost")
+        assert "join token in .env has changed" in host.refusal("node", "true", ACP_NODE_JOIN_TOKEN=token)
+        assert not host.refusal("node", "true")
