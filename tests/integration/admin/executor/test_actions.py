@@ -41,7 +41,7 @@ def test_page_lists_the_variables_that_a_command_receives(tmp_path: Path, monkey
         ["--action-timeout", "nan"],
         ["--action-timeout", "inf"],
         ["--header-file", "headers.txt"],
-        ["--action", "terminate,escalate"],
+        ["--action", "terminate;escalate"],
         ["--action", "Terminate"],
     ],
 )
