@@ -27,12 +27,12 @@ def is_voter_id(text: object) -> bool:
     return is_id(text) and text not in (".", "..")
 
 
-def split_names(text: str, *, has_paths: bool = False) -> list[str]:
+def split_names(text: str, *, keeps_blanks: bool = False) -> list[str]:
     """Split a list at commas and blanks, and drop empty items. Double quotes keep an item whole.
 
-    A URL keeps its commas, unless another URL follows. With `has_paths`, an item keeps the blanks after its first
-    slash, as in the agent `crew/Triage Agent`.
+    A URL keeps its commas, unless another URL follows. With `keeps_blanks`, only commas separate the items, as
+    agents' names such as `Support Bot` need.
     """
     url = r"https?://(?:[^\s,]|,(?=[^\s,])(?!https?://))*"
-    path = r"[^\s,/]*/(?:\s*[^\s,])*|" if has_paths else ""
-    return [quoted or item for quoted, item in re.findall(rf'"([^"]+)"(?![^\s,])|({url}|{path}[^\s,]+)', text)]
+    more_words = r"(?:\s+[^\s,]+)*" if keeps_blanks else ""
+    return [quoted or item for quoted, item in re.findall(rf'"([^"]+)"(?![^\s,])|({url}|[^\s,]+{more_words})', text)]

@@ -35,8 +35,8 @@ VALUES = (
     ),
     (
         "List, shown as `NAME,...`",
-        "Items with commas or blanks between them, a repeated option, or both. An agent's name keeps the blanks after "
-        "a slash, as in `crew/Triage Agent`. Double quotes keep any name whole: `--agent '\"Support Bot\"'`.",
+        "Items with commas or blanks between them, a repeated option, or both. Only commas separate agents, whose "
+        "names can have blanks. Double quotes keep any name whole: `--agent '\"a,b\"'`.",
     ),
 )
 

@@ -63,7 +63,8 @@ def test_every_list_option_splits_its_values(parameters):
         elif item.multiple:
             found.add(item.opts[0])
             assert item.metavar.endswith(",..."), line
-            assert parse(["a,b", " c d,, e,", "", '"f, g"']) == ["a", "b", "c", "d", "e", "f, g"], line
+            words = ["c d"] if item.opts[0] == "--agent" else ["c", "d"]
+            assert parse(["a,b", " c d ,, e,", "", '"f, g"']) == ["a", "b", *words, "e", "f, g"], line
             with pytest.raises(CallerError, match="is empty"):
                 parse([" , "])
         else:
@@ -84,9 +85,9 @@ def is_agent(item):
     return getattr(item.callback, "__wrapped__", None) is parse_agent_name
 
 
-def test_blank_after_a_slash_belongs_to_an_agent_but_not_to_a_tool(parameters, capsys):
+def test_blank_belongs_to_an_agent_but_not_to_a_tool(parameters, capsys):
     _, agents = parameters["acp admin issuer token --agent"]
-    assert agents(["a crew/Triage Agent , b"]) == ["a", "crew/Triage Agent", "b"]
+    assert agents(["a, crew/Triage Agent , b"]) == ["a", "crew/Triage Agent", "b"]
     assert "takes 'crew/Triage Agent' as one name" in capsys.readouterr().err
     assert parameters["acp propose --deny"][1](["git/push git/tag"]) == ["git/push", "git/tag"]
     names = ["a,b", "Support Bot", "crew"]

@@ -158,7 +158,7 @@ def parse_token(text: str) -> Token:
 
 def token_command(role: Role, name: str, agents: Iterable[str]) -> str:
     """Return the command that creates a token, for error messages."""
-    items = (f'"{agent}"' if {" ", ","} & set(agent) else agent for agent in agents)  # See `split_names`.
+    items = (f'"{agent}"' if "," in agent else agent for agent in agents)  # See `split_names`.
     options = "".join(f" --agent {shell_quote(item)}" for item in items)
     return f"acp admin issuer token {role.value} {name}{options}"
 

@@ -105,8 +105,7 @@ def parse_names(param: typer.CallbackParam, value: list[str] | None) -> list[str
     Raises:
         CallerError: The option has no item. An omitted option often means "all", which the user has not asked for.
     """
-    has_paths = str(param.metavar).startswith(("AGENT", "NAME"))
-    names = [name for text in value or () for name in split_names(text, has_paths=has_paths)]
+    names = [name for text in value or () for name in split_names(text, keeps_blanks=param.opts[0] == "--agent")]
     if value and not names:
         raise CallerError(f"{param.opts[0]} is empty. Specify a value, or omit the option.")
     if doubtful := [name for name in names if " " in name and f'"{name}"' not in " ".join(value or ())]:
