@@ -27,8 +27,8 @@ from typing import TYPE_CHECKING, Final, NoReturn, cast
 
 from agent_consensus.errors import did_you_mean
 from replication._util.limits import truncate_text
-from replication.policy.cel_corrections import FUNCTIONS, DeferredErrors, corrected
-from replication.policy.cel_syntax import MACROS, calls_in, outline, tokens_in
+from replication.policy.cel_corrections import FUNCTIONS, DeferredErrors, compile_pattern, corrected
+from replication.policy.cel_syntax import MACROS, CelCall, calls_in, outline, tokens_in
 from replication.protocol.schema.masks import mask_text
 
 if TYPE_CHECKING:
@@ -145,13 +145,11 @@ class Expression:
         try:
             written: cel.Program = _engine().compile(source)
             self._program: cel.Program = _engine().compile(corrected(source))
+            for call in calls_in(source):
+                if call.name[0] == "matches":
+                    _check_pattern(call)
         except BaseException as error:
             _translate(error)
-        for call in calls_in(source):
-            if call.name[0] == "matches" and [t.lastgroup for last in call.arguments[-1:] for t in last] != ["text"]:
-                raise ExpressionError(
-                    "the pattern of matches() must be a string literal, so that evidence is never used as a pattern"
-                )
         bound = _loop_variables(source)
         for name in written.variables():
             if name not in names and name not in _TYPES and name not in bound:
@@ -285,6 +283,16 @@ def bind(variables: Mapping[str, object]) -> cel.Context:
         return cast("cel.Context", _engine().Context(dict(variables), FUNCTIONS))
     except Exception as error:
         raise ExpressionError(short_text(error)) from error
+
+
+def _check_pattern(call: CelCall) -> None:
+    """Raise `ValueError` unless a call of `matches()` has a fixed and valid pattern."""
+    tokens = call.arguments[-1] if call.arguments else []
+    if [token.lastgroup for token in tokens] != ["text"]:
+        raise ValueError(
+            "the pattern of matches() must be a string literal, so that evidence is never used as a pattern"
+        )
+    compile_pattern(_engine().evaluate(tokens[0][0]))
 
 
 def _operands(tokens: list[str]) -> list[tuple[int, int]]:

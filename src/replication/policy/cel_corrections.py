@@ -19,12 +19,13 @@ from zoneinfo import ZoneInfo
 from replication.policy.cel_syntax import calls_in
 
 _RENAMED: Final = ("size", "matches", "getMilliseconds")
-_CONVERSIONS: Final = {
+_REPLACED: Final = {
+    "size": "type(_) == string ? _size(_) : size(_)",
     "string": "_string(_, string(_))",
     "timestamp": "timestamp(_timestamp(_, string(_)))",
     "duration": "duration(type(_) == string ? _duration(_) : _)",
 }
-"""What replaces a conversion of the value `_`. The engine's own text keeps the nanoseconds, which Python would lose."""
+"""What replaces a call with the argument `_`. Python would have to copy a list, and would lose nanoseconds."""
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _OFFSET: Final = r"[0-9]{2}:[0-5][0-9]"
@@ -54,12 +55,12 @@ def corrected(source: str, *, defers_errors: bool = False) -> str:
     pieces = list(source)  # Text is added to the piece of a character, so that the positions stay valid.
     for call in calls_in(source):
         name, (start, end) = call.name[0], call.name.span()
-        if name in _RENAMED:
-            pieces[start] = f"_{name[0]}"
-        elif name in _CONVERSIONS and not call.is_method and len(call.arguments) == 1:
+        if name in _REPLACED and not call.is_method and len(call.arguments) == 1:
             # A loop over one item gives the argument a name, so that it is evaluated once.
             pieces[start:end] = "[".ljust(len(name))
-            pieces[call.end - 1] += f"].map(_, {_CONVERSIONS[name]})[0]"
+            pieces[call.end - 1] += f"].map(_, {_REPLACED[name]})[0]"
+        elif name in _RENAMED:
+            pieces[start] = f"_{name[0]}"
         elif defers_errors and call.is_loop and name in ("all", "exists"):
             loop, first = f"{start}, {str(name == 'all').lower()}", call.arguments[1][0].start()
             pieces[first] = f"(_hold({pieces[first]}"
@@ -105,7 +106,8 @@ def _checked(value: Any, *kinds: type) -> Any:
 
 
 @lru_cache(maxsize=1024)
-def _pattern(text: str) -> Any:
+def compile_pattern(text: str) -> Any:
+    """Compile the pattern of `matches()`, or raise `ValueError`."""
     import re2  # Most policies have no pattern.
 
     options = re2.Options()
@@ -114,7 +116,9 @@ def _pattern(text: str) -> Any:
     try:
         return re2.compile(text, options)
     except re2.error as error:
-        raise ValueError(f"the regex is not valid in RE2: {error.args[0].decode()}") from None
+        raise ValueError(
+            f"the pattern of matches() is not valid in RE2's syntax: {error.args[0].decode(errors='replace')}"
+        ) from None
 
 
 def _timestamp(value: object, text: str) -> str:
@@ -183,7 +187,7 @@ def _milliseconds(value: object, zone: object = "UTC") -> int:
 FUNCTIONS: Final[dict[str, Callable[..., object]]] = {
     "_size": lambda value: len(_checked(value, str, bytes, list, dict)),  # The engine counts the bytes of a string.
     # In the engine's dialect, \w, \d, \s and \b are not limited to ASCII.
-    "_matches": lambda text, pattern: _pattern(pattern).search(_checked(text, str).encode()) is not None,
+    "_matches": lambda text, pattern: compile_pattern(pattern).search(_checked(text, str).encode()) is not None,
     "_getMilliseconds": _milliseconds,
     "_timestamp": _timestamp,
     "_duration": _duration,

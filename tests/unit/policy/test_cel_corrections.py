@@ -86,6 +86,12 @@ def test_loop_that_no_item_decides_reports_the_missing_key():
         value_of("v.exists(item, item.n > 2)", [{}, {"n": 2}])
 
 
+@pytest.mark.parametrize("pattern", ["(", r"[\u200b]", "(?x)a", "a{2000}"])
+def test_pattern_that_could_never_match_is_refused_at_load(pattern):
+    with pytest.raises(ExpressionError, match="not valid in RE2's syntax"):
+        Expression(f"target.matches(r'{pattern}')")
+
+
 def test_rule_cannot_call_a_correction_by_its_own_name():
     with pytest.raises(ExpressionError, match="unknown function '_size'"):
         value_of("_size(v)", "")

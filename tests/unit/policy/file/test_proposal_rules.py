@@ -100,7 +100,6 @@ def test_proposal_rule_with_supported_expression_matches(when: str) -> None:
         ("evidence.n", "returned int, not true or false"),
         ("evidence.s", "returned str, not true or false"),
         ("null", "returned NoneType"),
-        ("evidence.s.matches('(')", "regex"),
         ("evidence.list[-1] == 1", "index"),
     ],
 )
