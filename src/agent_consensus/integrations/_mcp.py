@@ -204,7 +204,8 @@ class ResultRecorder:
         self._collector.exchanges(conversation, self._entries(conversation, content))
 
     def _entries(self, conversation: str, task: Mapping[str, Any]) -> Iterator[TranscriptEntry]:
-        omitted = {"lastUpdatedAt", "ttl", "ttlMs", "pollInterval", "pollIntervalMs"}  # These can differ at each poll.
+        times = ("lastUpdatedAt", "ttl", "ttlMs", "pollInterval", "pollIntervalMs")  # These can differ at each poll.
+        omitted = {name for name in times if re.fullmatch(r"None|[0-9TZ:.+-]{1,40}", str(task.get(name)))}
         if task.get("status") == "completed" and isinstance(task.get("result"), dict):
             yield from mcp_result(task["result"], *self._calls.get((conversation, repr(task.get("taskId"))), ("", "")))
             omitted.add("result")

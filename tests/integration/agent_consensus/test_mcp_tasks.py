@@ -124,6 +124,7 @@ def test_result_of_task_is_recorded_once_under_its_call(permits, way, tool):
 
 OTHER_REPORTS = {
     "status": ("tasks/get", WORKING | {"statusMessage": ACCOUNT}, {}),
+    "text for a time": ("tasks/get", WORKING | {"ttlMs": ACCOUNT}, {}),
     "failed": ("tasks/get", WORKING | {"status": "failed", "error": {"code": -32603, "message": ACCOUNT}}, {}),
     "tool error": ("tasks/get", COMPLETED | {"result": RESULT | {"isError": True}}, {}),
     "canceled": ("notifications/tasks", COMPLETED | {"status": "cancelled"}, {}),
@@ -191,9 +192,18 @@ def test_listing_continues_after_an_empty_cursor(permits, end):
     asyncio.run(run())
 
 
+def test_listing_ends_when_it_returns_to_a_page(permits):
+    async def run():
+        async with session(permits, lambda cursor: {"tools": [], "nextCursor": "" if cursor else "2"}) as peers:
+            assert await peers.call("find", RESULT) != "unavailable"
+            assert peers.cursors == [None, "2", ""]
+
+    asyncio.run(run())
+
+
 def test_listing_without_an_end_refuses_the_call(permits):
     async def run():
-        async with session(permits, lambda _: {"tools": [], "nextCursor": ""}) as peers:
+        async with session(permits, lambda cursor: {"tools": [], "nextCursor": f"{cursor}+"}) as peers:
             assert await peers.call("find", RESULT) == "unavailable"
             assert len(peers.cursors) == MAX_TOOL_PAGES
 

@@ -386,12 +386,14 @@ class McpProxy:
                 self._recorded_version = version
 
     async def _fetch_tools(self, params: Message) -> None:
+        cursors: list[object] = [None]  # An empty string is a cursor like any other.
         with suppress(TimeoutError, LookupError, TypeError):
             for _ in range(MAX_TOOL_PAGES):
                 page = (await self._ask_server("tools/list", params))["result"]
                 self._declare(page["tools"])
-                if page.get("nextCursor") is None:  # An empty string is a cursor like any other.
+                if page.get("nextCursor") in cursors:  # Some servers end with "", and take it for the start.
                     return
+                cursors.append(page["nextCursor"])
                 params = params | {"cursor": page["nextCursor"]}
         raise PermitUnavailableError("The MCP server did not list its tools. Check the server's log, and try again.")
 
