@@ -8,7 +8,7 @@ from functools import cache
 
 import pytest
 import yaml
-from tests.support.admin.chart import CHART, ISSUER, TRIAL, VOTER, render
+from tests.support.admin.chart import CHART, ISSUER, TRIAL, VOTER, RejectedValuesError, render
 from tests.support.environment import program
 
 pytestmark = pytest.mark.external
@@ -146,6 +146,20 @@ def test_alerts_of_one_release_miss_the_pods_of_another(expect):
     groups = groups_of(ISSUER | WITH_ALERTS) + groups_of(VOTER | MONITOR | {"backup": {"enabled": False}}, "b")
     alerts = [("AcpNodeDown", "x", "security/b-node-1"), ("AcpNoQuorum", "x", "")]
     expect(groups, up(ISSUER_JOB, "security/acp-issuer-0"), alerts)
+
+
+def test_declared_voters_do_not_hide_the_loss_of_an_undeclared_one(expect):
+    series = running(TARGETS) | up(NODE, "outside", GONE)
+    expect(groups_of(TRIAL | WITH_ALERTS), series, [("AcpNodeDown", "x", "outside")])
+
+
+def test_relabeling_can_name_the_cluster_but_not_compute_it(expect):
+    def relabeled(**item):
+        return TRIAL | WITH_ALERTS | {"serviceMonitor": MONITOR["serviceMonitor"] | {"relabelings": [item]}}
+
+    expect(groups_of(relabeled(targetLabel="cluster", replacement="y")), running(TARGETS, "y"), [])
+    with pytest.raises(RejectedValuesError, match=r"set serviceMonitor\.cluster"):
+        render(relabeled(targetLabel="cluster", sourceLabels=["namespace"]))
 
 
 def test_release_without_alerts_declares_its_pods_where_prometheus_can_select_them():

@@ -21,14 +21,16 @@ groups:
               (max_over_time(up{job=~"agent-consensus(-issuer|-intake|-backup)?"}[1d]) >= bool 0)
               unless on (cluster, job, instance) up
               unless on (cluster, job) acp_targets >= max_over_time(acp_targets[1d])
+              unless on (cluster, job, instance) max_over_time(acp_target_expected[25h])
+              unless on (cluster, job, namespace, pod) max_over_time(acp_target_expected[25h])
             )
             or
             label_replace(
-              (max_over_time(acp_targets{job="agent-consensus-list"}[1d]) > bool 0) unless acp_targets,
+              (max_over_time(acp_targets{job="agent-consensus-list"}[1d]) > bool 0) unless acp_targets
+              unless on (cluster, job) max_over_time(acp_target_expected[25h]),
               "instance", "every address", "", ""
             )
           )
-          unless on (cluster, job) max_over_time(acp_target_expected[25h])
       - alert: AcpDenialSpike
         expr: >-
           quantile by (cluster) (0.5, sum by (cluster, instance) (increase(acp_permit_verdicts_total{value="deny"}[5m]))) > 10

@@ -1,6 +1,13 @@
 {{- $context := dict "root" . "component" "metrics" }}
 {{- $monitor := .Values.serviceMonitor }}
 {{- $cluster := $monitor.cluster | default (printf "%s/%s" .Release.Namespace .Release.Name) }}
+{{- range $monitor.relabelings }}
+  {{- if and (eq (toString .targetLabel) "cluster") .replacement (not .sourceLabels) }}
+    {{- $cluster = .replacement }}
+  {{- else if has .targetLabel (list "cluster" "job") }}
+    {{- fail (printf "serviceMonitor.relabelings changes the label %s, so the alerts would miss their targets. Remove that item. To name the cluster, set serviceMonitor.cluster." .targetLabel) }}
+  {{- end }}
+{{- end }}
 {{- $expected := list }}
 {{- if $monitor.enabled }}
 {{- /* The alerts select these jobs. deploy/monitoring/prometheus.yaml gives them the same names. */}}
