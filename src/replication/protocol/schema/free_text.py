@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from replication._util.limits import truncate_text
-from replication.protocol.schema.masks import mask_document, mask_text
-
-_MAX_PASSES: Final = 8
+from replication.protocol.schema.masks import mask_document, mask_text, settled
 
 
 def mask_reason(text: str, shorten: Callable[[str], str] = truncate_text) -> str:
@@ -17,11 +15,7 @@ def mask_reason(text: str, shorten: Callable[[str], str] = truncate_text) -> str
     A cut can make text look like a credential, and a node refuses a signed text that this function would change. Both
     steps therefore repeat until nothing changes.
     """
-    for _ in range(_MAX_PASSES):
-        if (fitted := shorten(mask_text(text))) == text:
-            break
-        text = fitted
-    return text
+    return str(settled(lambda current: shorten(mask_text(current)), text))
 
 
 def mask_argument(name: str, value: Any) -> Any:

@@ -233,12 +233,12 @@ def mask_text(text: str, found: list[str] | None = None) -> str:
             found.append(secret.value)
         return plain_mask(secret)
 
-    return str(_settled(Masker(mask_of).text, text))
+    return str(settled(Masker(mask_of).text, text))
 
 
 def mask_document(value: Any) -> Any:
     """Return a JSON value, such as evidence, with plain masks. Masking the result changes nothing."""
-    return _settled(Masker(plain_mask).value, value)
+    return settled(Masker(plain_mask).value, value)
 
 
 def _id_mask(secret: Secret) -> str:
@@ -271,7 +271,7 @@ def _is_part(name: str, secret: Secret) -> bool:
     return secret.kind != credentials.JWT and name[: secret.start].endswith(":") and "@" not in name
 
 
-def _settled(mask: Callable[[Any], Any], value: Any) -> Any:
+def settled(mask: Callable[[Any], Any], value: Any) -> Any:
     """Mask a value until nothing changes. A mask can end a word, and so reveal another credential beside it."""
     for _ in range(_MAX_PASSES):
         if (masked := mask(value)) == value:

@@ -10,9 +10,10 @@ import json
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from agent_consensus.formats.transcripts import DECLARATION_KINDS, EntryKind, TranscriptEntry
+from replication._util.codec import unique_keys
 from replication.protocol.schema.call_masks import linking_masker
 from replication.protocol.schema.masks import Masker
 from replication.protocol.schema.secrets import KINDS, Secret
@@ -56,12 +57,6 @@ def masked_entry(entry: TranscriptEntry, salt: str, known: Iterable[str]) -> Tra
 def mask_entry_text(text: str, masker: Masker) -> str:
     """Mask the text of an entry. JSON is masked as arguments are, and keeps its layout if it has no credential."""
     with suppress(ValueError, RecursionError):
-        if isinstance(value := json.loads(text, object_pairs_hook=_without_repeats), dict | list):
+        if isinstance(value := json.loads(text, object_pairs_hook=unique_keys), dict | list):
             return text if (masked := masker.value(value)) == value else json.dumps(masked, ensure_ascii=False)
     return masker.text(text)
-
-
-def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    if len(members := dict(pairs)) != len(pairs):
-        raise ValueError("a repeated key would hide a value from the masker")
-    return members
