@@ -9,9 +9,11 @@ A wrong `reads` or `content` label loosens the policy, so each list is short, an
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from typing import Final
 
-_WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+")
+from replication.policy.checks.argument_checks import split_words
+
 _QUALIFIER: Final = re.compile(r"__|[./:]")
 
 _READS: Final = re.compile("get|read|list|search|find|lookup|look|view|show|describe|count|retrieve|fetch")
@@ -41,43 +43,45 @@ _PAGING: Final = re.compile("limit|offset|skip|page|per|size|max|num|top|results
 
 def guess_reads(tool: str) -> bool:
     """Return whether a tool's name says that the tool only reads."""
-    words = _words(_QUALIFIER.split(tool)[-1])
+    words = split_words(_QUALIFIER.split(tool)[-1])
     return _has(_READS, words[:1]) and not any(_has(other, words) for other in (_ALSO_ACTS, _DESTROYS, _CHOOSES_HOST))
 
 
 def guess_deletes(tool: str) -> bool:
     """Return whether a tool's name says that it deletes something. A cancellation is an ordinary action."""
-    return _has(_DESTROYS, _words(tool))
+    return _has(_DESTROYS, split_words(tool))
 
 
 def guess_access(tool: str) -> bool:
     """Return whether the name of an acting tool says that it changes credentials or access."""
-    return any(_has(pattern, _words(tool)) for pattern in (_CREDENTIAL, _ACCESS))
+    return any(_has(pattern, split_words(tool)) for pattern in (_CREDENTIAL, _ACCESS))
 
 
 def guess_credential(argument: str) -> bool:
     """Return whether an argument's name says that its value may be a secret."""
-    return any(_has(pattern, _words(argument)) for pattern in (_CREDENTIAL, _SESSION))
+    return any(_has(pattern, split_words(argument)) for pattern in (_CREDENTIAL, _SESSION))
 
 
 def guess_time(argument: str) -> bool:
     """Return whether an argument's name says that it is a date, a time or a duration, as `time_min` does."""
-    return _has(_TIME, _last_word(argument, _BOUND)) and "per" not in _words(argument) and not guess_amount(argument)
+    return (
+        _has(_TIME, _last_word(argument, _BOUND)) and "per" not in split_words(argument) and not guess_amount(argument)
+    )
 
 
 def guess_any_value(argument: str) -> bool:
     """Return whether an argument's name says that it takes other values too, even if all recorded ones are dates."""
-    return _has(_ANY_VALUE, _words(argument)[-1:])
+    return _has(_ANY_VALUE, split_words(argument)[-1:])
 
 
 def guess_amount(argument: str) -> bool:
     """Return whether an argument's name says that it is a sum or a quantity."""
-    return _has(_AMOUNT, _words(argument)) and not _has(_IDENTIFIER, _words(argument))
+    return _has(_AMOUNT, split_words(argument)) and not _has(_IDENTIFIER, split_words(argument))
 
 
 def guess_paging(argument: str) -> bool:
     """Return whether an argument's name says that it selects a page of results, as `max_results` does."""
-    return bool(_words(argument)) and not _last_word(argument, _PAGING)
+    return bool(split_words(argument)) and not _last_word(argument, _PAGING)
 
 
 def guess_recipient(argument: str) -> bool:
@@ -87,30 +91,26 @@ def guess_recipient(argument: str) -> bool:
 
 def guess_sends(tool: str, argument: str) -> bool:
     """Return whether the names say that a tool sends something to an argument that is named like `email`."""
-    return _has(_SENDS, _words(tool)) and not _last_word(argument, _ADDRESS)
+    return _has(_SENDS, split_words(tool)) and not _last_word(argument, _ADDRESS)
 
 
 def guess_content(argument: str) -> bool:
     """Return whether an argument's name says that it is prose."""
-    words = _words(argument)
+    words = split_words(argument)
     return _has(_CONTENT, words[-1:]) and not guess_host_or_code(argument)
 
 
 def guess_host_or_code(argument: str) -> bool:
     """Return whether an argument's name says that it chooses a host or is code, which rules out the label `reads`."""
-    words = _words(argument)
+    words = split_words(argument)
     # An ID selects a record, so `server_id` chooses no host.
-    return _has(_CHOOSES_HOST, words[:-2] if words[-1:] == ["id"] else words) or _has(_CODE, words[:1])
-
-
-def _words(name: str) -> list[str]:
-    return [word.lower() for word in _WORD.findall(name)]
+    return _has(_CHOOSES_HOST, words[:-2] if words[-1:] == ("id",) else words) or _has(_CODE, words[:1])
 
 
 def _last_word(name: str, ignored: re.Pattern[str]) -> list[str]:
     """Return a list with the last word that is not ignored, or an empty list if all words are."""
-    return [word for word in _words(name) if not ignored.fullmatch(word)][-1:]
+    return [word for word in split_words(name) if not ignored.fullmatch(word)][-1:]
 
 
-def _has(pattern: re.Pattern[str], words: list[str]) -> bool:
+def _has(pattern: re.Pattern[str], words: Sequence[str]) -> bool:
     return any(map(pattern.fullmatch, words))

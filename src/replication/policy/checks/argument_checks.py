@@ -257,18 +257,19 @@ def takes_sql(tool: str) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def _short_words(name: str) -> tuple[str, ...]:
+def split_words(name: str) -> tuple[str, ...]:
+    """Return the lowercase words of a short identifier, in order."""
     return tuple(word.lower() for word in _WORDS.findall(name))
 
 
 def _words(name: str) -> frozenset[str]:
     """Return the lowercase words of an identifier in any naming style."""
-    return frozenset(_short_words(name[-_MAX_NAME_LENGTH:]))
+    return frozenset(split_words(name[-_MAX_NAME_LENGTH:]))
 
 
 def _last_word(name: str) -> str:
     """Return the word that says what an identifier names: `command_id` is an ID, and `run_shell` runs a shell."""
-    return "".join(_short_words(name[-_MAX_NAME_LENGTH:])[-1:])
+    return "".join(split_words(name[-_MAX_NAME_LENGTH:])[-1:])
 
 
 def _is_text(value: object) -> bool:
