@@ -741,8 +741,7 @@ class AsyncClient:
             The audit entries.
         """
         start = _checked(WatchRequest(from_sequence)).from_sequence
-        chain = None if self._epochs is None else self._epochs.chain
-        watch = LogWatch(self._transport, self._reader, chain, start, self._timeout_seconds)
+        watch = LogWatch(self._transport, self._reader, self._transport.epoch_chain, start, self._timeout_seconds)
         async with aclosing(watch.entries(timeout_seconds, node)) as entries:
             async for entry in entries:
                 yield entry

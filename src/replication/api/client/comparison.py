@@ -9,12 +9,13 @@ from the floor upward count. Nodes of release 0.5 attest nothing, so beside them
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
+from agent_consensus.formats.canonical import encode_sorted
 from replication.api.client.read_rules import Compared
 from replication.api.client.replies import NodeReply
 from replication.api.client.witnesses import at_least, confirmed
@@ -155,7 +156,7 @@ class ReplyComparison:
 
         If several values were true while the replies came in, the fullest wins, so that evidence is not left out.
         """
-        encoded = [(reply, _encode(value), value) for reply, value in claims]  # In Python, 1 == True.
+        encoded = [(reply, encode_sorted(value), value) for reply, value in claims]  # In Python, 1 == True.
         backed = confirmed(((reply.voter, text) for reply, text, _ in encoded), doubted)
         if not backed:
             return _UNSETTLED
@@ -197,9 +198,6 @@ class ReplyComparison:
             if not any(item is _UNSETTLED for item in agreed):
                 return replace(pages[ends.index(end)][1], **{rule.items: tuple(filter(None, agreed))})
         return _UNSETTLED
-
-
-_encode: Final[Callable[[Any], bytes]] = msgspec.json.Encoder(order="sorted").encode
 
 
 def _block(reply: NodeReply) -> int | None:
