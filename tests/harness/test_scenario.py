@@ -162,7 +162,7 @@ def test_parse_scenario_with_invalid_setting_names_file_and_problem(text: str, f
 def test_read_scenario_with_missing_binary_or_oversized_file_fails(tmp_path: Path) -> None:
     with pytest.raises(ScenarioError, match="cannot be read"):
         read_scenario(tmp_path / "nothing.toml")
-    (tmp_path / "bytes.toml").write_bytes(b"\xff\xfe")
+    (tmp_path / "bytes.toml").write_bytes(b"caf\xe9 ")
     with pytest.raises(ScenarioError, match="is not UTF-8"):
         read_scenario(tmp_path / "bytes.toml")
     (tmp_path / "large.toml").write_bytes(b"#" * 300_000)

@@ -58,10 +58,13 @@ class NoAnswerError(TokenError):
 def read_secret(file: Path) -> str:
     """Return the token or client secret in a file."""
     try:
-        text = file.read_text(encoding="utf-8-sig", errors="replace").strip()
+        raw = file.read_bytes()
+        text = raw.decode(json.detect_encoding(raw)).strip()
+    except UnicodeDecodeError:
+        raise TokenError("the file is not UTF-8 text; save it as UTF-8") from None
     except OSError as error:
         raise TokenError(f"cannot read the file ({error.strerror})") from None
-    if not text or not text.isprintable() or "\ufffd" in text:
+    if not text or not text.isprintable():
         raise TokenError("the file must contain one line of UTF-8 text")
     return text
 

@@ -57,7 +57,7 @@ from acp_harness.faults.settings import (
 )
 from acp_harness.faults.testbed.cluster import voting_rules
 from agent_consensus.errors import did_you_mean
-from replication._util.paths import read_bytes
+from replication._util.files import read_file
 from replication._util.toml import TomlError, parse_toml
 from replication.errors import OperatorError
 from replication.node.setup.config import TIMING_RANGES
@@ -261,15 +261,7 @@ def _problems_of(fault: Fault, cluster: ClusterSettings) -> Iterator[str]:
 
 def read_scenario(path: Path) -> FaultScenario:
     """Read and validate a scenario file, raising ScenarioError if it is unreadable or invalid."""
-    try:
-        raw = read_bytes(path)
-        if len(raw) > MAX_BYTES:
-            raise ScenarioError(f"{path} is larger than {MAX_BYTES} bytes, the limit for a scenario file")
-        return parse_scenario(raw.decode("utf-8"), str(path))
-    except OSError as error:
-        raise ScenarioError(f"{path} cannot be read: {error.strerror}. Check the path.") from error
-    except UnicodeDecodeError as error:
-        raise ScenarioError(f"{path} is not UTF-8 text (byte {error.start})") from error
+    return parse_scenario(read_file(path, MAX_BYTES, ScenarioError).decode(), str(path))
 
 
 def scenario_directory(directory: Path | None = None) -> Path:
@@ -292,7 +284,7 @@ def load_scenarios(directory: Path) -> list[FaultScenario]:
         ScenarioError: A file is invalid, or a scenario's name differs from its file name.
     """
     scenarios = []
-    for path in sorted(directory.glob("*.toml")):
+    for path in sorted(directory.glob("*.[tT][oO][mM][lL]")):
         scenarios.append(read_scenario(path))
         if scenarios[-1].name != path.stem:
             raise ScenarioError(
@@ -313,7 +305,7 @@ def find_scenario(name_or_path: str, directory: Path | None = None) -> FaultScen
         OperatorError: The scenario does not exist or is invalid.
     """
     path = Path(name_or_path)
-    if path.suffix == ".toml" or path.is_file():
+    if path.suffix.lower() == ".toml" or path.is_file():
         return read_scenario(path)
     known = {scenario.name: scenario for scenario in load_scenarios(scenario_directory(directory))}
     if name_or_path not in known:

@@ -20,8 +20,9 @@ from google.protobuf.message import DecodeError, Message
 from acp_harness.faults.scenario import parse_scenario, scenario_directory
 from acp_harness.fuzzing.corpus import CA_CERTIFICATE, NODE_CERTIFICATE, build_corpus, example
 from acp_harness.fuzzing.mutation import mutate_bytes, mutate_json, mutate_lines, mutate_message, random_bytes
-from replication._util.codec import decode, encode, normalize_text_file
+from replication._util.codec import decode, encode
 from replication._util.errors import ConfigError, MalformedError
+from replication._util.text import trim
 from replication.api import convert, methods
 from replication.errors import OperatorError, VerificationError
 from replication.node.setup.config import NodeConfig, format_config, parse_config
@@ -130,10 +131,8 @@ def _command(raw: bytes) -> None:
 def _genesis(raw: bytes) -> None:
     genesis = parse_genesis(raw)
     canonical = build_genesis(genesis.document)
-    # Editors and git may change the byte order mark and the line endings, which must not change the cluster's identity.
-    _require(
-        normalize_text_file(raw) == normalize_text_file(canonical), "the decoder accepted a non-canonical genesis file"
-    )
+    # Editors and git may change the byte order mark and the blanks, which must not change the cluster's identity.
+    _require(trim(raw).split() == canonical.split(), "the decoder accepted a non-canonical genesis file")
     _require(genesis.raw == canonical, "the decoder kept a non-canonical genesis file")
 
 

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import functools
 import re
-from codecs import BOM_UTF8
 from fractions import Fraction
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
@@ -24,6 +23,7 @@ from msgspec import Meta, Struct
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.errors import MalformedError
+from replication._util.text import trim
 
 T = TypeVar("T")
 
@@ -159,26 +159,18 @@ def unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return values
 
 
-def normalize_text_file(raw: bytes) -> bytes:
-    """Undo the changes that editors, mail clients and git make to a text file.
-
-    This removes the byte order mark and trailing newlines, and converts CRLF line endings to LF.
-    """
-    return raw.removeprefix(BOM_UTF8).replace(b"\r\n", b"\n").rstrip(b"\n")
-
-
 def encode_pretty(value: object) -> bytes:
     """Return the canonical JSON of a value with indentation, for human-readable files."""
     return msgspec.json.format(_encoder.encode(value), indent=2) + b"\n"
 
 
 def decode_pretty(raw: bytes, kind: type[T]) -> T:
-    """Decode the output of `encode_pretty`, allowing only the line endings to differ.
+    """Decode the output of `encode_pretty`, allowing only line endings and blank lines to differ.
 
     Raises:
         MalformedError: The JSON is invalid, has the wrong type, or has been reformatted.
     """
-    raw = normalize_text_file(raw)
+    raw = b"\n".join(filter(None, map(bytes.rstrip, trim(raw).splitlines())))
     try:
         value = decode(msgspec.json.format(raw, indent=-1), kind)
     except (msgspec.DecodeError, RecursionError) as error:

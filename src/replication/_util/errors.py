@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import socket
 
-from replication.errors import OperatorError, PeerError
+from replication.errors import OperatorError, PeerError, VerificationError
 
 
 class MalformedError(PeerError, reason="MALFORMED"):
@@ -13,6 +13,13 @@ class MalformedError(PeerError, reason="MALFORMED"):
 
     The data was edited, reformatted or truncated, or was written by an incompatible release. Use an unmodified copy,
     and check that both sides run compatible releases.
+    """
+
+
+class UnreadableFileError(VerificationError, reason="FILE_UNREADABLE"):
+    """A file could not be verified, because it is empty, is in an unknown encoding, or is another kind of file.
+
+    This says nothing about whether it is authentic. Check the path, or save the file as UTF-8.
     """
 
 

@@ -45,6 +45,7 @@ from replication._util.paths import (
     require_exclusive,
 )
 from replication._util.shell import shell_quote
+from replication._util.text import decode_text
 from replication.errors import OperatorError
 
 MAX_PEM_BYTES: Final = 64 * 1024
@@ -52,6 +53,8 @@ MAX_PEM_BYTES: Final = 64 * 1024
 
 MIN_PASSPHRASE_LENGTH: Final = 12
 """The minimum passphrase length in characters. An attacker with the file can try a few guesses per second per core."""
+
+_TOO_LARGE: Final = "{} is larger than {} bytes. Check that it is the right file."
 
 _SALT_BYTES: Final = 16
 _NONCE_BYTES: Final = 12
@@ -63,7 +66,27 @@ _OTHERS_ENTER: Final = stat.S_IXGRP | stat.S_IXOTH
 def read_file(
     path: str | os.PathLike[str], limit: int, error_class: type[OperatorError] = OperatorError, hint: str = ""
 ) -> bytes:
-    """Return the contents of a file of at most `limit` bytes.
+    """Return a text file in UTF-8 without a byte order mark, however it was saved. `limit` applies to the result.
+
+    Raises:
+        OperatorError: As for `read_binary`, or the file is in an unknown encoding.
+    """
+    # UTF-16 takes up to twice as many bytes, and two for its mark.
+    raw = read_binary(path, limit, error_class, hint, stored_limit=2 * limit + 2)
+    if len(data := decode_text(raw, path, error_class).encode()) > limit:
+        raise error_class(_TOO_LARGE.format(path, limit))
+    return data
+
+
+def read_binary(
+    path: str | os.PathLike[str],
+    limit: int,
+    error_class: type[OperatorError] = OperatorError,
+    hint: str = "",
+    *,
+    stored_limit: int = 0,
+) -> bytes:
+    """Return the bytes of a file of at most `limit` bytes, or of `stored_limit` bytes if the caller will decode them.
 
     Raises:
         OperatorError: The file is unreadable or too large. The error has the class `error_class`, and ends with `hint`
@@ -71,12 +94,12 @@ def read_file(
     """
     try:
         with open_file(path) as file:
-            data = file.read(limit + 1)
+            data = file.read(max(limit, stored_limit) + 1)
     except OSError as error:
         hint = hint or "Check the path and the owner."
         raise error_class(f"{path} cannot be read: {error.strerror}. {hint}") from error
-    if len(data) > limit:
-        raise error_class(f"{path} is larger than {limit} bytes. Check that it is the right file.")
+    if len(data) > max(limit, stored_limit):
+        raise error_class(_TOO_LARGE.format(path, limit))
     return data
 
 
@@ -176,7 +199,7 @@ def _steps_inside(directory: Path, path: Path) -> list[Path] | None:
 
 
 def read_protected(path: Path, limit: int) -> bytes:
-    """Return the contents of a file that no other user can modify, replace or redirect with a symbolic link.
+    """Return the bytes of a file that no other user can modify, replace or redirect with a symbolic link.
 
     Raises:
         KeyFileError: The file is unreadable, is larger than `limit` bytes, or is under the control of another user.
@@ -187,7 +210,7 @@ def read_protected(path: Path, limit: int) -> bytes:
         require_owned(target)
     except OSError as error:
         raise KeyFileError(f"{path} cannot be read: {error.strerror}. Check the path.") from error
-    return read_file(target, limit, KeyFileError)
+    return read_binary(target, limit, KeyFileError)
 
 
 def require_owned(path: Path, *, is_unreachable: bool = False) -> None:
@@ -254,7 +277,12 @@ def _require_owner(path: str | os.PathLike[str], status: os.stat_result) -> None
 
 
 def read_private(path: str | os.PathLike[str]) -> bytes:
-    """Return the contents of a file that only its owner can access.
+    """Return a private text file in UTF-8, as `read_file` does. Raise `KeyFileError` as `read_private_binary` does."""
+    return decode_text(read_private_binary(path), path, KeyFileError).encode()
+
+
+def read_private_binary(path: str | os.PathLike[str]) -> bytes:
+    """Return the bytes of a file that only its owner can access.
 
     The owner and mode are checked on the open file, so the file cannot be swapped between the check and the read.
 

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TypeVar
 
 from replication._util.codec import from_builtins
 from replication._util.errors import ConfigError
+from replication._util.text import decode_text
 from replication.errors import OperatorError
 
 T = TypeVar("T")
@@ -27,7 +28,7 @@ def parse_toml(text: str) -> dict[str, Any]:
             integer with thousands of digits is too slow to compare and cannot be printed.
     """
     try:
-        data = tomllib.loads(text.removeprefix("\ufeff"))  # Some editors add a byte order mark.
+        data = tomllib.loads(text)
         if any(not -(2**63) <= number < 2**63 for number in _integers(data)):
             raise TomlError("an integer has more than 64 bits")
     except ValueError as error:  # TOMLDecodeError, or a decimal number with thousands of digits
@@ -51,10 +52,9 @@ def read_toml(text: str | bytes, kind: type[T], origin: str, error_class: type[O
     Raises:
         OperatorError: The document is invalid. The error has the class `error_class`, and names `origin` and the key.
     """
+    text = text if isinstance(text, str) else decode_text(text, origin, error_class)
     try:
-        return from_builtins(parse_toml(text if isinstance(text, str) else text.decode("utf-8")), kind)
-    except UnicodeDecodeError as error:
-        raise error_class(f"{origin} is not UTF-8 text (byte {error.start}); save it as UTF-8") from error
+        return from_builtins(parse_toml(text), kind)
     except TomlError as error:
         raise error_class(f"{origin} is not valid TOML: {error}") from error
     except (ValueError, RecursionError) as error:
@@ -92,8 +92,8 @@ def edit_toml(
     present = parse_toml(text)
     wanted = _without_empty(wanted, present, keeps_empty)
     try:
-        # tomlkit cannot read a byte order mark, and ends the lines that it adds with a line feed.
-        document: Any = tomlkit.parse(text.removeprefix("\ufeff").replace("\r\n", "\n"))
+        # tomlkit ends the lines that it adds with a line feed.
+        document: Any = tomlkit.parse(text.replace("\r\n", "\n"))
         _edit_table(document, (), present, wanted)
         for key, comment in (comments or {}).items():
             if key in wanted and key not in present:
@@ -104,7 +104,7 @@ def edit_toml(
     # tomlkit can put a header among dotted keys, where it captures the keys below. A second parser checks the result.
     if parse_toml(edited) != wanted:
         raise TomlError("the edit would change other values")
-    return "\ufeff" + edited if text.startswith("\ufeff") else edited
+    return edited
 
 
 def _without_empty(table: Mapping[str, Any], present: Mapping[str, Any], keeps_empty: bool) -> dict[str, Any]:

@@ -20,11 +20,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from io import BufferedReader
 from pathlib import Path
-from typing import Final
+from typing import IO, Final, cast
 
-from replication._util.codec import normalize_text_file
+from replication._util.errors import UnreadableFileError
 from replication._util.limits import MAX_LINE_BYTES
 from replication._util.paths import open_file, real_path
+from replication._util.text import text_lines
 from replication.errors import CallerError, ReplicationError, VerificationError
 from replication.node.storage.archives import Archive, list_archives
 from replication.protocol.errors import OutgrownError
@@ -32,6 +33,7 @@ from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.epochs import EpochChain
 from replication.protocol.verify.errors import read
 from replication.protocol.verify.export import Export, verify_export
+from replication.protocol.verify.file_kinds import AUDIT_LOG, require_kind
 from replication.protocol.verify.genesis_file import load_genesis
 
 INSTALLED_NODES: Final = Path("/var/lib/acp")
@@ -41,22 +43,33 @@ _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 
 def read_lines(path: Path) -> Iterator[bytes]:
-    """Yield the non-empty lines of a plain or compressed file, or of stdin if the path is ``-``.
+    """Yield the lines of a plain or compressed file, or of stdin for ``-``, in UTF-8 and without blank ones.
 
     A line longer than `MAX_LINE_BYTES` is yielded in several chunks.
 
     Raises:
         VerificationError: The compressed data is damaged.
+        UnreadableFileError: The file is in an unknown encoding.
     """
     with nullcontext(sys.stdin.buffer) if str(path) == "-" else open_file(path) as file:
         is_compressed = isinstance(file, BufferedReader) and file.peek(2).startswith(_GZIP_MAGIC)
         stream = gzip.GzipFile(fileobj=file) if is_compressed else file
         try:
-            while line := stream.readline(MAX_LINE_BYTES + 2):
-                if normalize_text_file(line).strip():
-                    yield line
+            try:
+                yield from (
+                    line for _, line in text_lines(cast("IO[bytes]", stream), MAX_LINE_BYTES + 2, name_of(path))
+                )
+            except UnreadableFileError:
+                while is_compressed and stream.read(MAX_LINE_BYTES):  # The checksum at the end tells if it is damage.
+                    pass
+                raise
         except (EOFError, gzip.BadGzipFile, zlib.error) as error:
             raise VerificationError(f"the compressed data is damaged ({error})") from error
+
+
+def name_of(path: Path) -> str:
+    """Return what a message calls a file."""
+    return "Standard input" if str(path) == "-" else str(path)
 
 
 @contextmanager
@@ -64,8 +77,10 @@ def naming(path: Path) -> Iterator[None]:
     """Add the name of a file to the errors of its verification."""
     try:
         yield
+    except UnreadableFileError:  # It has the name.
+        raise
     except VerificationError as error:
-        is_damaged = path.suffix == ".gz" and not isinstance(error, OutgrownError)
+        is_damaged = path.suffix.lower() == ".gz" and not isinstance(error, OutgrownError)
         advice = ". Replace the file with another voter's archive of the same blocks." if is_damaged else ""
         raise VerificationError(f"{path}: {error}{advice}") from error
 
@@ -144,7 +159,8 @@ def expand(paths: Sequence[Path], genesis: Genesis, warn: Callable[[str], None])
             archives.update(found)
         elif path.is_file():
             with naming(path):
-                header = read(next(read_lines(path), b""), Export, "the file is not an archive or an export: ")
+                require_kind(first := next(read_lines(path), b""), path, AUDIT_LOG)
+                header = read(first, Export, "the first line of the audit log is missing, edited or reformatted: ")
             archives.add(Archive(header.checkpoint + 1 if header.checkpoint else 0, header.height, "", real_path(path)))
         else:  # A pipe can be read only once, so it is taken to have the newest blocks.
             archives.add(Archive(sys.maxsize, sys.maxsize, "", path))

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import csv
 import io
-import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from replication._util.files import read_file
+from replication._util.files import read_binary
 from replication._util.limits import format_proposal_id
+from replication._util.text import decode_text
 from replication.consensus.model import VoteValue
 from replication.errors import UsageError
 
@@ -58,8 +58,8 @@ def read_labels(path: Path, warn: Callable[[str], None]) -> dict[str, VoteLabel]
         OperatorError: The file is unreadable or too large.
         UsageError: A row is invalid, two rows contradict each other, or there is no label.
     """
-    raw = read_file(path, MAX_LABELS_BYTES)
-    text = raw.decode(json.detect_encoding(raw), "replace").replace("\r\n", "\n").replace("\r", "\n")
+    text = decode_text(read_binary(path, MAX_LABELS_BYTES), f"The CSV file {path}", UsageError)
+    text = text.replace("\r\n", "\n").replace("\r", "\n")
     labels: dict[str, VoteLabel] = {}
     try:
         for proposal_id, label in _parse(text):
@@ -75,8 +75,6 @@ def read_labels(path: Path, warn: Callable[[str], None]) -> dict[str, VoteLabel]
         raise UsageError(f"Cannot use {path}: {error}") from error
     if not labels:
         raise UsageError(f"{path} has no labels. Save it as CSV. {_FORM}")
-    if any("\N{REPLACEMENT CHARACTER}" in label.note for label in labels.values()):
-        warn(f"Some notes in {path} have unreadable characters. Save the file as CSV UTF-8.")
     return labels
 
 

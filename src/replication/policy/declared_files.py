@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from replication.policy.errors import PolicyError
+from replication.policy.file.loading import looks_like_policy_file
 
 VARIABLE: Final = "ACP_FILES"
 
@@ -111,7 +112,7 @@ def declared_files(declaration: Declaration, root: Path) -> list[Path]:
 
 def require_public_module(file: Path, root: Path) -> None:
     """Raise `PolicyError` if an imported module is a link to a private file. It may lead to a module anywhere."""
-    if not os.path.realpath(file).endswith(".py") and (obstacle := _link_obstacle(file, root)):
+    if not os.path.realpath(file).lower().endswith(".py") and (obstacle := _link_obstacle(file, root)):
         raise PolicyError(f"The module {file} leads to a file that {obstacle}")
 
 
@@ -126,13 +127,13 @@ def _obstacle(file: Path, root: Path, is_cluster: Callable[[Path], bool]) -> str
     name = file.relative_to(root)
     if any(part.startswith(".") or part == "__pycache__" for part in name.parts):
         return "is hidden, and hidden files are never copied. Rename it, or pass a secret in an environment variable."
-    if file.suffix in _SECRET_SUFFIXES:
+    if file.suffix.lower() in _SECRET_SUFFIXES:
         return "looks like a key, a token or a backup, which are never copied. Put it on each node that needs it."
     if any(is_cluster(root / parent) for parent in name.parents):
         return (
             "is in a cluster's directory, which has private keys. Keep the policy and its files in another directory."
         )
-    if file.parent == root and file.suffix == ".toml":
+    if file.parent == root and looks_like_policy_file(file):
         return "would be loaded as a policy file in a node's copy. Move it to a subdirectory, such as data/."
     return ""
 

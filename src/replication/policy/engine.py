@@ -301,8 +301,6 @@ def import_function(entry: str, subject: str) -> Callable[[Any], object]:
             KeyError: "If that is an environment variable, set it and restart the node.",
             FileNotFoundError: DECLARE_FILES,
         }.get(type(error), "Correct the module.")
-        if "null bytes" in str(error):
-            advice = "The file may be in UTF-16. Save it as UTF-8."
         raise PolicyError(
             f"{subject} cannot be imported: {type(error).__name__}{own_location(error)}: {short_text(error)}. {advice}"
         ) from error

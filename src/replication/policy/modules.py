@@ -13,23 +13,34 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
+from functools import cache
 from importlib.abc import MetaPathFinder
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import (
+    EXTENSION_SUFFIXES,
+    ExtensionFileLoader,
+    FileFinder,
+    ModuleSpec,
+    SourceFileLoader,
+    SourcelessFileLoader,
+)
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from tempfile import gettempdir
 from types import CodeType, ModuleType
-from typing import Final
+from typing import Any, Final
 
 from msgspec import Struct
 
-from replication.policy.errors import UNDECLARED
+from replication._util.text import decode_python
+from replication.policy.errors import UNDECLARED, PolicyError
 
 MAX_SOURCE_BYTES: Final = 2 * 2**20
 """The total size of the pinned source. Further modules are imported like installed packages."""
 
 TEMPORARY_PREFIX: Final = "acp-copy-"
 """The start of the name of a temporary directory, below which a copy has the same path as its source."""
+
+MODULE_SUFFIXES: Final = [".py", ".PY", ".Py", ".pY"]
 
 _INSTALLED: Final = frozenset({"site-packages", "dist-packages"})
 
@@ -41,7 +52,34 @@ class Module(Struct, frozen=True, array_like=True):
     source: bytes
 
 
-class PinnedLoader(SourceFileLoader):
+class _TextLoader(SourceFileLoader):
+    """Loads a module in any encoding that the other files of a policy may have."""
+
+    def source_to_code(self, data: Any, path: Any, **options: Any) -> CodeType:  # type: ignore[override]
+        return super().source_to_code(decode_python(data, path, PolicyError), path, **options)
+
+
+@cache
+def use_text_loader(directory: Path) -> None:
+    """From now on, import the modules in and below a policy's directory however they were saved."""
+    loaders = (
+        (ExtensionFileLoader, EXTENSION_SUFFIXES),
+        (_TextLoader, MODULE_SUFFIXES),
+        (SourcelessFileLoader, [".pyc"]),
+    )
+
+    def find(path: str) -> Any:
+        if not Path(path).is_relative_to(directory) or not _INSTALLED.isdisjoint(
+            Path(path).relative_to(directory).parts
+        ):
+            raise ImportError(path)  # Python then tries its own hooks.
+        return FileFinder.path_hook(*loaders)(path)
+
+    sys.path_hooks.insert(0, find)
+    sys.path_importer_cache.pop(str(directory), None)
+
+
+class PinnedLoader(_TextLoader):
     """Loads a module from a given source, and never from cached bytecode."""
 
     def __init__(self, name: str, module: Module) -> None:

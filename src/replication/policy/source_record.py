@@ -19,8 +19,9 @@ import msgspec
 from replication._util.files import read_file, write_file
 from replication._util.limits import truncate_text
 from replication.errors import OperatorError
+from replication.policy.file.loading import POLICY_FILES
 from replication.policy.settings import COPY_DIRECTORY, RECORD_FILE
-from replication.policy.source_files import POLICY_FILES, SourceFiles, read_copy
+from replication.policy.source_files import SourceFiles, read_copy
 
 MAX_RECORD_BYTES: Final = 2**20
 

@@ -289,6 +289,32 @@ def test_backup_command_reports_whether_backup_can_replace_host(
     assert "tls/ date from 20" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    "content",
+    [f"{PASSPHRASE}\r\n".encode("utf-16"), bytes(range(200, 240)), f"\n{PASSPHRASE}\r\nmore\n \n".encode()],
+    ids=["UTF-16", "binary", "several lines"],
+)
+def test_backup_of_release_0_5_opens_with_the_same_passphrase_file(
+    setup: BackupSetup, tmp_path: Path, content: bytes
+) -> None:
+    back_up(setup.node_dir, file := tmp_path / "old", content.decode("utf-8-sig", "replace").rstrip("\r\n"))
+    write_private(passphrase := tmp_path / "passphrase", content)
+    assert main(["node", "restore", str(file), f"--node-dir={tmp_path}/new", f"--passphrase-file={passphrase}"]) == 0
+
+
+def test_backup_of_a_node_with_files_in_utf_16_opens_with_the_typed_passphrase(tmp_path: Path) -> None:
+    provision_cluster(tmp_path / "cluster", nodes=1)
+    node = NodeDirectory(tmp_path / "cluster" / "node-1")
+    before = read_config(node.config)
+    for path in node.required:
+        path.write_bytes(path.read_text().encode("utf-16"))
+    write_private(passphrase := tmp_path / "passphrase", f"\r\n{PASSPHRASE}\r\n \r\n".encode("utf-16"))
+    options = [f"--node-dir={node.path}", "--keys-only", f"--passphrase-file={passphrase}"]
+    assert main(["node", "backup", str(tmp_path / "file"), *options]) == 0
+    restore(tmp_path / "file", tmp_path / "new", lambda: PASSPHRASE)
+    assert check_node_dir(tmp_path / "new").config == before
+
+
 STOLEN = "ab" * 32
 
 

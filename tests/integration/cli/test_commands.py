@@ -457,7 +457,7 @@ def test_verify_with_invalid_or_missing_files_fails(acp: Run, tmp_path: Path, mo
     file = tmp_path / "made-up.json"
     file.write_text('{"format":"made up"}\n', encoding="utf-8")
     result = acp("verify", str(file), "--json")
-    assert (result.code, result.out) == (ExitCode.VERIFICATION, "")
+    assert (result.code, result.out) == (ExitCode.OPERATOR, "")
     assert "decision certificate" in result.err
     assert acp("verify", str(tmp_path / "missing.json")).code == ExitCode.OPERATOR
     assert acp("verify", str(file), "--genesis", str(file)).code == ExitCode.OPERATOR

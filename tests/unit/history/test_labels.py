@@ -68,13 +68,10 @@ def test_read_labels_with_a_mistake_names_it(read, content, named):
         read(content)
 
 
-@pytest.mark.parametrize(
-    ("content", "named"), [(f"{ROWS}prop-1,approve", "repeats prop-0001"), (b"prop-1,approve,M\xfcller", "UTF-8")]
-)
-def test_read_labels_with_a_harmless_flaw_warns_and_keeps_the_vote(read, content, named):
+def test_read_labels_with_a_repeated_row_warns_and_keeps_the_vote(read):
     warnings = []
-    assert read(content, warnings.append)["prop-0001"][0] == "approve"
-    assert [named in warning for warning in warnings] == [True]
+    assert read(f"{ROWS}prop-1,approve", warnings.append)["prop-0001"][0] == "approve"
+    assert ["repeats prop-0001" in warning for warning in warnings] == [True]
 
 
 def test_read_labels_beyond_the_limit_raises(read, monkeypatch):

@@ -163,7 +163,7 @@ def test_read_private_of_non_regular_file_raises_without_blocking(tmp_path: Path
 
 
 def test_read_private_of_oversized_file_raises_key_file_error(tmp_path: Path) -> None:
-    write_private(tmp_path / "secret", bytes(files.MAX_PEM_BYTES))
+    write_private(tmp_path / "secret", b"a" * files.MAX_PEM_BYTES)
     assert len(read_private(tmp_path / "secret")) == files.MAX_PEM_BYTES
     write_private(tmp_path / "secret", bytes(files.MAX_PEM_BYTES + 1))
     with pytest.raises(KeyFileError, match="cannot be a key"):

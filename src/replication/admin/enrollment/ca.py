@@ -20,21 +20,21 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import logging
-import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
 from agent_consensus.formats.names import EVERY_TARGET
+from replication._util.appending import append_lines
 from replication._util.codec import decode_pretty
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, read_private, write_file, write_private
-from replication._util.paths import make_directory, open_descriptor, open_file
+from replication._util.paths import make_directory, open_file
 from replication._util.shell import shell_quote
+from replication._util.text import text_lines
 from replication.admin.enrollment.join_request import Invitation
 from replication.admin.errors import EnrollmentError
 from replication.api.credentials import credential_paths, finish_installation, install_certificate, read_key_pair
@@ -139,11 +139,11 @@ class CertificateAuthority:
         """Yield each valid line in the log of issued TLS certificates, which grows with every renewal."""
         malformed = 0
         try:
-            with open(self._issued_log, encoding="utf-8-sig", errors="replace", opener=open_descriptor) as stream:
-                for line in map(str.strip, iter(partial(stream.readline, _MAX_ISSUED_LINE_LENGTH), "")):
-                    if entry := _ISSUED_LINE.fullmatch(line):
+            with open_file(self._issued_log) as stream:
+                for _, line in text_lines(stream, _MAX_ISSUED_LINE_LENGTH, self._issued_log, EnrollmentError):
+                    if entry := _ISSUED_LINE.fullmatch(line.decode().strip()):
                         yield entry
-                    elif line:
+                    else:
                         malformed += 1
         except FileNotFoundError:
             return
@@ -189,7 +189,7 @@ class CertificateAuthority:
     def intermediates(self) -> list[str]:
         """Return the key digest of each logged intermediate CA that has not expired, oldest first."""
         file = self.directory / INTERMEDIATES_FILE
-        lines = read_enrollment_file(file).decode("ascii", "replace").splitlines() if file.exists() else []
+        lines = read_enrollment_file(file).decode().splitlines() if file.exists() else []
         now = f"{dt.datetime.now(dt.UTC):{_DATE_FORMAT}}"
         return [digest for digest, _, expires in (line.partition(" ") for line in lines) if expires >= now]
 
@@ -213,12 +213,8 @@ class CertificateAuthority:
 
 
 def _append_line(file: Path, line: str) -> None:
-    with wrap_write_errors(file), open_file(file, "ab+") as stream:
-        stream.seek(max(stream.tell() - 1, 0))
-        lacks_newline = stream.read() not in (b"", b"\n")  # An editor or a crash may have removed the final newline.
-        stream.write((f"\n{line}\n" if lacks_newline else f"{line}\n").encode("ascii"))
-        stream.flush()
-        os.fsync(stream.fileno())
+    with wrap_write_errors(file):
+        append_lines(file, f"{line}\n".encode("ascii"))
 
 
 def load_ca(directory: Path) -> CertificateAuthority:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Collection
 from pathlib import Path
@@ -29,9 +28,8 @@ def read_headers(path: Path, reserved: Collection[str]) -> dict[str, str]:
     """
     if ":" in str(path) and not path.exists():
         raise UsageError("--header-file names no file. Put the header in a file, and give that file's path.")
-    data = read_private(path)
     headers: dict[str, str] = {}
-    for number, line in enumerate(data.decode(json.detect_encoding(data), "replace").splitlines(), 1):
+    for number, line in enumerate(read_private(path).decode().splitlines(), 1):
         if (line := line.strip()) and not line.startswith("#"):
             name, value = match.groups() if (match := _HEADER.fullmatch(line)) else ("", "")
             if problem := _problem(name.lower(), value, reserved, headers):

@@ -38,8 +38,9 @@ from replication.node.setup.config import TABLES, format_config, input_files, pa
 from replication.node.setup.directory import NodeDirectory, check_node_dir, take_lock
 from replication.node.storage.state_transfer import Installer
 from replication.node.storage.store import Store, Write
+from replication.policy.file.loading import POLICY_FILES
 from replication.policy.settings import COPY_DIRECTORY
-from replication.policy.source_files import POLICY_FILES, read_copy
+from replication.policy.source_files import read_copy
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ordering.replica import Replica

@@ -11,6 +11,7 @@ import json
 import shutil
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain
 from pathlib import Path
@@ -20,7 +21,7 @@ import grpc
 
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.codec import encode
-from replication._util.files import atomic_write, read_file, seal, write_file
+from replication._util.files import atomic_write, read_binary, read_file, seal, unseal, write_file
 from replication._util.limits import MAX_LINE_BYTES
 from replication._util.paths import make_directory, open_file, remove_file
 from replication.admin.enrollment.pins import without_pins
@@ -141,11 +142,11 @@ def _files_to_encrypt(checked: CheckedNodeDirectory) -> dict[str, str]:
     inputs = (path.relative_to(root) for path in input_files(root, config) if path.is_relative_to(root))
     texts = {path: _read_text(path) for path in paths - {node_dir.tls_certificate, node_dir.tls_key}}
     for path in (node_dir.path / path for path in inputs if ".." not in path.parts and not (root / path).is_dir()):
-        texts[path] = stored_text(read_file(path, MAX_LINE_BYTES, BackupError))
+        texts[path] = stored_text(read_binary(path, MAX_LINE_BYTES, BackupError))
     # Use the certificate and key that were loaded together. During a renewal, the two files may not match.
     texts |= {node_dir.tls_certificate: checked.tls.certificate.decode(), node_dir.tls_key: checked.tls.key.decode()}
     settings = {(root / name).resolve() for name in (node_dir.config.name, config.settings_file) if name}
-    texts |= {path: without_pins(text, path) for path, text in texts.items() if path.resolve() in settings}
+    texts |= {path: without_pins(_read_text(path), path) for path in texts if path.resolve() in settings}
     files = {str(path.relative_to(node_dir.path)): texts[path] for path in sorted(texts)}
     files[PINS] = json.dumps(dict(config.pinned_keys))
     return files | {SETTINGS_COPY + name: text for name, text in _settings_copy(node_dir, config).items()}
@@ -160,10 +161,15 @@ def _settings_copy(node_dir: NodeDirectory, config: NodeConfig) -> dict[str, str
 
 
 def _read_text(file: Path) -> str:
-    try:
-        return read_file(file, MAX_LINE_BYTES, BackupError).decode("utf-8")
-    except UnicodeDecodeError as error:
-        raise BackupError(f"{file} is not UTF-8 text (byte {error.start}). Correct or remove the file.") from error
+    return read_file(file, MAX_LINE_BYTES, BackupError).decode()
+
+
+def is_sealed_with(file: Path, passphrase: str) -> bool:
+    """Return whether a passphrase opens the encrypted files of a backup."""
+    with suppress(OSError, ValueError, OperatorError), open_file(file) as stream:
+        header, encrypted = (stream.readline(MAX_LINE_BYTES).removesuffix(b"\n") for _ in range(2))
+        return bool(unseal(base64.b64decode(encrypted), passphrase, header))
+    return False
 
 
 def _write_backup(checked: CheckedNodeDirectory, file: Path, log: _Log, passphrase: str | None) -> int:

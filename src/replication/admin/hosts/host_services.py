@@ -24,14 +24,16 @@ from typing import Any, Final
 from replication._util.files import atomic_write, read_if_present, read_protected
 from replication._util.host.systemd import STATE_DIR, TMPFILES
 from replication._util.paths import require_exclusive
+from replication._util.text import decode_text
 from replication._util.toml import edit_toml, parse_toml
 from replication.admin.enrollment.node_options import NodeOptions, validate_policy_file
 from replication.admin.errors import ServiceError
-from replication.errors import CallerError
+from replication.errors import CallerError, OperatorError
 from replication.node.setup.config import read_settings
 from replication.node.setup.directory import NodeDirectory
 from replication.policy.errors import PolicyError
-from replication.policy.source_files import POLICY_FILES, SourceFiles
+from replication.policy.file.loading import POLICY_FILES
+from replication.policy.source_files import SourceFiles
 from replication.protocol.crypto.roles import Role
 
 CONFIG_DIR: Final = Path("/etc/acp")
@@ -283,7 +285,7 @@ def _copy_of(source: Path, directory: Path) -> dict[Path, bytes]:
     if source == directory / SETTINGS_FILE:
         return {}
     # `read_settings` makes the path absolute, so only the text shows whether it was relative.
-    written = parse_toml(content.decode("utf-8-sig"))["policy"].get("file")
+    written = parse_toml(decode_text(content, source, OperatorError))["policy"].get("file")
     files = {}
     if written is not None and not Path(written).is_absolute():
         name = Path(written)

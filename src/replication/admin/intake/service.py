@@ -20,6 +20,7 @@ from replication._util.logs import LimitedLog
 from replication._util.monitoring import metrics_and_checks, serve_monitoring
 from replication._util.paths import require_exclusive
 from replication._util.tasks import run_together
+from replication._util.tls_files import pem_path
 from replication._util.toml import reject_setting
 from replication.admin.intake.backlog import ReportBacklog
 from replication.admin.intake.dispatcher import ReportDispatcher
@@ -127,7 +128,8 @@ def _load_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> ssl.SSL
             require_exclusive(file)
         # A failure leaves a context with half a pair, so another one goes first. The password prevents a prompt.
         for each in (ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), context):
-            each.load_cert_chain(certificate, key, password=b"")
+            with pem_path(certificate) as chain, pem_path(key) as private:
+                each.load_cert_chain(chain, private, password=b"")
     except OSError as error:
         raise ConfigError(
             f"Cannot load {certificate} with {key}: {error}. Specify a PEM certificate and its unencrypted key."

@@ -135,11 +135,11 @@ class SenderTokens:
     def reload(self, source: str) -> None:
         """Read the file of one source again. After an error, its previous tokens stay valid."""
         path = self._sources[source].token_file
-        lines = [line.strip() for line in read_private(path).decode("utf-8-sig", "replace").splitlines()]
+        lines = [line.strip() for line in read_private(path).decode().splitlines()]
         lines = [line for line in lines if line and not line.startswith("#")]
         if not lines or not all(map(_TOKEN.fullmatch, lines)):
             raise ConfigError(
-                f"{path} must be UTF-8 text with one token on each line, of at least 32 characters of A-Z a-z 0-9 "
+                f"{path} must have one token on each line, of at least 32 characters of A-Z a-z 0-9 "
                 ". _ ~ + / -, without quotes or a name. Create one with: openssl rand -hex 32"
             )
         self._tokens[source] = [line.encode() for line in lines]

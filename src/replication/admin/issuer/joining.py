@@ -105,7 +105,7 @@ class JoinOptions:
         if self.token_file is not None:
             hint = "Save the output of acp admin issuer token in this file."
             raw = read_file(self.token_file, 2 * MAX_TOKEN_BYTES, TokenMalformedError, hint)
-            return parse_token(raw.decode("ascii", "replace"))
+            return parse_token(raw.decode())
         if self.token is None:
             raise TokenMalformedError(
                 f"{self.directory} needs a join token. Pass TOKEN or --token-file FILE. To create a token, run on the "
@@ -284,7 +284,7 @@ def _check_input(options: JoinOptions, token: Token) -> Identity | None:
 
 def _check_unfinished(directory: Path, token: Token) -> None:
     """Refuse a token for another role than the directory's keys, or for another name than they are bound to."""
-    holder = read_enrollment_file(directory / UNFINISHED_FILE).decode("ascii", "replace")
+    holder = read_enrollment_file(directory / UNFINISHED_FILE).decode()
     if holder not in ("", token.role.value, f"{token.role.value} {token.name}"):
         raise TokenMismatchError(
             f"{directory} has the keys of an unfinished join as {holder:.80}, but the token is for {token.role.value} "
@@ -537,7 +537,7 @@ def _configure_joined(options: JoinOptions) -> JoinResult:
 
 def _used_tokens(directory: Path) -> list[str]:
     file = directory / USED_TOKENS_FILE
-    return read_enrollment_file(file).decode("ascii", "replace").split() if file.exists() else []
+    return read_enrollment_file(file).decode().split() if file.exists() else []
 
 
 def moved_from(options: JoinOptions, identity: Identity) -> str:

@@ -17,6 +17,7 @@ from replication._util.paths import open_file
 from replication.admin.local.node_policy import followed_source, read_source
 from replication.errors import OperatorError
 from replication.policy.errors import PolicyError
+from replication.policy.file.loading import is_voter_file
 from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import read_record
 
@@ -52,7 +53,7 @@ class PolicyWatch:
             raise PolicyError(reading)
         for file in read_record(self._node_dir).edits(reading):
             content = reading.contents.get(file)
-            is_data = file in reading.declared and file.suffix != ".py"  # It may have no syntax for a comment.
+            is_data = file in reading.declared and not is_voter_file(file)  # It may have no syntax for a comment.
             if content is not None and not content.strip() and file.name != "__init__.py" and not is_data:
                 raise PolicyError(f"{file} is empty. If that is intended, add a comment to the file.")
         return reading

@@ -46,7 +46,7 @@ def read_rules(
         rules = from_builtins(defaults | table, ClusterRules)
         if problem := misspelling_in_rules(rules, in_force):
             raise ValueError(problem)
-    except ValueError as error:  # Covers invalid TOML, invalid UTF-8 and invalid rules.
+    except ValueError as error:  # Covers invalid TOML and invalid rules.
         raise OperatorError(
             f"Invalid voting rules in {path}: {error!s:.300}. Correct the file and try again."
         ) from error

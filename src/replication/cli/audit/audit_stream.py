@@ -18,8 +18,8 @@ from typing import Annotated, Final
 
 import typer
 
-from replication._util.files import read_file, sync_directory, write_file
-from replication._util.paths import open_file
+from replication._util.appending import append_lines
+from replication._util.files import read_file, write_file
 from replication._util.times import host_time_ms
 from replication.api.client import AsyncClient, Client
 from replication.api.client.config import genesis_of
@@ -112,9 +112,7 @@ def _load_cursor(cluster: str, text: str | None, file: Path | None) -> StreamCur
     if text is not None:
         return StreamCursor.parse(text, cluster, "--cursor")
     if file is not None and os.path.lexists(file):
-        return StreamCursor.parse(
-            read_file(file, MAX_CURSOR_BYTES).decode(errors="replace").strip(), cluster, str(file)
-        )
+        return StreamCursor.parse(read_file(file, MAX_CURSOR_BYTES).decode().strip(), cluster, str(file))
     return StreamCursor(cluster)
 
 
@@ -136,7 +134,7 @@ class _Sink:
         if self.output is None:
             await stream_to_stdout(lines)
         else:
-            _append(self.output, lines)
+            append_lines(self.output, lines)  # It opens the file anew, so log rotation can rename it.
         if cursor != self.cursor:
             self.cursor = cursor
             self.save_cursor()
@@ -144,18 +142,3 @@ class _Sink:
     def save_cursor(self) -> None:
         if self.cursor_file is not None:
             write_file(self.cursor_file, f"{self.cursor.text}\n".encode())
-
-
-def _append(path: Path, lines: bytes) -> None:
-    """Append lines durably. The file is opened for each batch, so that log rotation can rename it at any time."""
-    with open_file(path, "a+b") as file:
-        size = file.tell()
-        if not lines:
-            return
-        if size and os.pread(file.fileno(), 1, size - 1) != b"\n":
-            file.write(b"\n")  # A line that a crash cut off must not corrupt the next event.
-        file.write(lines)
-        file.flush()
-        os.fsync(file.fileno())
-    if not size:
-        sync_directory(path.parent)

@@ -16,7 +16,6 @@ from typing import Annotated, Final, Literal
 import typer
 
 from replication._util.codec import encode
-from replication._util.paths import read_bytes
 from replication._util.times import host_time_ms, parse_time_range
 from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
@@ -26,8 +25,10 @@ from replication.cli.common.output import CommandResult, note
 from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped
 from replication.errors import CallerError
+from replication.history.files import read_lines
 from replication.protocol.schema.tool_calls.permits import Permit
 from replication.protocol.verify.errors import read
+from replication.protocol.verify.file_kinds import PERMITS, require_kind
 from replication.protocol.verify.tool_calls.permits import PermitAudit
 from replication.ui.activity.audit import audit_calls, audit_permits
 from replication.ui.activity.calls import CallFilter, LoggedCall, follow_calls, latest_calls
@@ -133,10 +134,10 @@ def permits(
 
 
 def _read_permits(path: Path) -> list[Permit]:
-    saved = [read(line, Permit, f"{path}: ") for line in read_bytes(path).splitlines() if line]
-    if not saved:
+    if not (lines := list(read_lines(path))):
         raise CallerError(f"{path} contains no permits. Write the value of permit.text to the file, one per line.")
-    return saved
+    require_kind(lines[0], path, PERMITS)
+    return [read(line, Permit, f"{path}: ") for line in lines]
 
 
 def _open(options: ConnectionOptions) -> AsyncClient:

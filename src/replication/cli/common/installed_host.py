@@ -31,6 +31,7 @@ from replication._util.host.privileges import become
 from replication._util.host.systemd import STATE_DIR
 from replication._util.paths import read_bytes
 from replication._util.shell import shell_quote
+from replication._util.text import decode_text
 from replication.admin.enrollment.ca import is_ca_dir
 from replication.admin.enrollment.node_options import NodeOptions
 from replication.admin.errors import (
@@ -280,7 +281,9 @@ def _require_expected(genesis: Genesis, file: Path, token: Token, cluster_id: st
 
 
 def _ask_for_token() -> str:
-    return getpass.getpass("Token: ") if sys.stdin.isatty() else sys.stdin.read(2 * MAX_TOKEN_BYTES)
+    if sys.stdin.isatty():
+        return getpass.getpass("Token: ")
+    return decode_text(sys.stdin.buffer.read(4 * MAX_TOKEN_BYTES), "Standard input", CallerError)
 
 
 def _parse_unit_options(service: Service, text: str | None) -> tuple[list[str] | None, dict[str, Path]]:

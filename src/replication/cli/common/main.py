@@ -588,12 +588,13 @@ def exit_code(error: Exception) -> ExitCode:
     if _is_usage_error(error):  # Windows gets this far, but cannot import the modules below.
         return ExitCode.USAGE
     from replication import errors as remote
-    from replication._util.errors import ListenError
+    from replication._util.errors import ListenError, UnreadableFileError
     from replication.errors import VerificationError
     from replication.node.errors import StoreDamagedError
 
     # The first matching class wins, so subclasses precede their base classes.
     table: dict[type[Exception], ExitCode] = {
+        UnreadableFileError: ExitCode.OPERATOR,
         VerificationError: ExitCode.VERIFICATION,
         remote.NotFoundError: ExitCode.NOT_FOUND,
         remote.ConflictError: ExitCode.CONFLICT,

@@ -23,6 +23,7 @@ import typer
 from agent_consensus.formats.names import encode_name, is_family
 from replication._util.limits import MAX_COOLDOWN_MS, MAX_EVIDENCE_BYTES, parse_proposal_id
 from replication._util.paths import open_file
+from replication._util.text import decode_text
 from replication._util.times import host_time_ms, parse_duration_ms
 from replication.api.client import Client
 from replication.api.evidence import mask_evidence, read_evidence
@@ -41,7 +42,7 @@ from replication.cli.common.options import (
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
-from replication.errors import CallerError, ReplicationError
+from replication.errors import CallerError, ReplicationError, UsageError
 from replication.ui.text.holds import name_notes, release_warnings, status_note, summarize
 from replication.ui.text.status import is_executed, outlook
 
@@ -293,7 +294,7 @@ def parse_evidence(text: str) -> dict[str, Any]:
             f"The evidence is larger than {MAX_EVIDENCE_FILE_BYTES} bytes, and at most {MAX_EVIDENCE_BYTES} bytes of "
             "compact JSON can be stored. Include only the data that the voters need."
         )
-    return read_evidence(raw)
+    return read_evidence(decode_text(raw, text[1:] if text.startswith("@") else "The evidence", UsageError))
 
 
 def wait_for_receipt(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:

@@ -10,11 +10,12 @@ from typing import Annotated
 
 import typer
 
-from replication._util.codec import decode, encode, normalize_text_file
+from replication._util.codec import decode, encode
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.names import is_voter_id
 from replication._util.shell import shell_quote
+from replication._util.text import trim
 from replication._util.times import host_time_ms
 from replication.api.client import Client
 from replication.api.convert import plain
@@ -212,7 +213,7 @@ def remove_device(
 
 def _read_device_request(file: Path) -> DeviceSigned[Device]:
     try:
-        return decode(normalize_text_file(read_file(file, 4096)), DeviceSigned[Device])
+        return decode(trim(read_file(file, 4096)), DeviceSigned[Device])
     except MalformedError as error:
         raise CallerError(
             f"{file} is not a device enrollment request from 'acp admin approvers key': {error}"

@@ -9,6 +9,7 @@ tells the operator what was lost.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -20,7 +21,13 @@ from typing import Annotated, Literal, NoReturn
 
 import typer
 
-from replication._util.files import MIN_PASSPHRASE_LENGTH, read_private, require_long_passphrase, require_safe_parents
+from replication._util.files import (
+    MIN_PASSPHRASE_LENGTH,
+    read_private,
+    read_private_binary,
+    require_long_passphrase,
+    require_safe_parents,
+)
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
@@ -263,7 +270,7 @@ def restore(
     reject_options("no backup file is specified", settings_dir=settings_dir)
     node_dir = require_node_dir(node_dir)
     has_keys = all(path.exists() for path in NodeDirectory(node_dir).required)
-    passphrase = cache(lambda: _passphrase(passphrase_file, new=has_keys))
+    passphrase = cache(lambda: _passphrase(passphrase_file, new=has_keys, backup=file))
     new_backup = _new_backup(ctx, output)
     repairs: list[tuple[only_voter.OnlyVoter, only_voter.Repair]] = []  # `complete` adds one for the only voter.
 
@@ -382,7 +389,9 @@ def _describe_losses(voter: only_voter.OnlyVoter, repair: only_voter.Repair) -> 
 
 
 def _restore_settings(file: Path, directory: Path, passphrase_file: Path | None) -> CommandResult:
-    files, unpinned = backup_restore.restore_settings(file, directory, lambda: _passphrase(passphrase_file, new=False))
+    files, unpinned = backup_restore.restore_settings(
+        file, directory, lambda: _passphrase(passphrase_file, new=False, backup=file)
+    )
     settings_file = directory / SETTINGS_FILE
     return CommandResult(
         {"settings_file": settings_file, "files": files, "unpinned": unpinned},
@@ -404,15 +413,19 @@ def _pin_commands(keys: Mapping[str, str], node_dir: str) -> Iterator[str]:
         yield f"  acp node pin {shell_quote(name)} {shell_quote(digest)} --node-dir {shell_quote(node_dir)}"
 
 
-def _passphrase(file: Path | None, *, new: bool) -> str:
-    """Read the backup passphrase from a private file, or prompt for it.
+def _passphrase(file: Path | None, *, new: bool, backup: Path | None = None) -> str:
+    """Read the backup passphrase from a private file, or prompt for it. `backup` is the file that it has to open.
 
     Raises:
         CallerError: No file was given and stdin is not a terminal.
     """
     if file is not None:
         require_safe_parents(file)
-        passphrase = read_private(file).decode("utf-8-sig", "replace").rstrip("\r\n")
+        # Up to release 0.5.0, backups were sealed with this reading of the file, whatever its encoding was.
+        former = read_private_binary(file).decode("utf-8-sig", "replace").rstrip("\r\n")
+        if backup and re.search(r"[\0\r\n\ufffd]|^\s*$", former) and backups.is_sealed_with(backup, former):
+            return former
+        passphrase = b"\n".join(line for line in read_private(file).splitlines() if line.strip()).decode()
         if new:
             require_long_passphrase(passphrase)
         return passphrase

@@ -96,6 +96,7 @@ def _try_rules(settings: IntakeSettings, name: str | None, file: Path) -> Comman
     names = list(settings.sources)
     if (source := settings.sources.get(names[0] if name is None and len(names) == 1 else name or "")) is None:
         raise CallerError(f"Select a source with --source NAME. The configuration has: {', '.join(names) or 'none'}.")
+    # Standard input is taken exactly as the service would take the body of a request.
     body = sys.stdin.buffer.read(MAX_BODY_BYTES + 1) if str(file) == "-" else read_file(file, MAX_BODY_BYTES)
     group = split_alerts(body, source.format)
     readings = [apply_rules(source.rules, item, source.format) for item in group.alerts]

@@ -23,7 +23,8 @@ from msgspec import structs
 
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import digest_of
-from replication._util.files import read_file
+from replication._util.files import read_binary, read_file
+from replication._util.text import decode_python
 from replication.api.messages.cluster import PolicyInfo
 from replication.errors import OperatorError
 from replication.node.setup.config import NodeConfig
@@ -33,11 +34,11 @@ from replication.policy.approvers import approver_policy_of
 from replication.policy.engine import EncodedCall, PolicyErrorLog
 from replication.policy.errors import PolicyError
 from replication.policy.file.limits import compile_limits
-from replication.policy.file.loading import is_voter_file
+from replication.policy.file.loading import POLICY_FILES, is_voter_file
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.result import Evaluation
 from replication.policy.settings import COPY_DIRECTORY
-from replication.policy.source_files import POLICY_FILES, SourceFiles
+from replication.policy.source_files import SourceFiles
 from replication.policy.source_record import digests, read_record
 from replication.policy.worker import PolicyProcess
 
@@ -96,7 +97,7 @@ class ActivePolicy:
         if worker is None or not worker.policy_set.entries:
             return {}
         source = SourceFiles.of(Path(worker.name), worker.texts, with_voter=with_voter)
-        return digests({source.name_of(file): content for file, content in source.declared.items()})
+        return digests({source.name_of(file): _as_digested(file, content) for file, content in source.declared.items()})
 
     async def start(self) -> None:
         """Load the policy in as few workers as its validation needs. The other workers start on demand.
@@ -168,8 +169,9 @@ class ActivePolicy:
         if worker is None:
             return
         files = {Path(path): text.encode() for path, text in worker.texts.items() if not is_voter_file(Path(path))}
-        files |= {Path(module.path): module.source for module in worker.modules.values()}
-        yield from (path for path, content in files.items() if _content_of(path) != content)
+        yield from (path for path, content in files.items() if _content_of(path, read_file) != content)
+        modules = {Path(module.path): module.source for module in worker.modules.values()}
+        yield from (path for path, content in modules.items() if _content_of(path) != content)
         if self._declared:
             yield from self._edited_declared_files(worker)
         if self.settings.file:
@@ -233,9 +235,21 @@ class ActivePolicy:
         parts: list[object] = [{**asdict(self.settings), "file": None}, voter]
         if (worker := self.proposal_worker) is not None:
             parts.append(worker.policy_set.digest)
-            parts.append({name: sha256(item.source).hexdigest() for name, item in worker.modules.items()})
+            parts.append(
+                {
+                    name: sha256(_as_digested(Path(item.path), item.source)).hexdigest()
+                    for name, item in worker.modules.items()
+                }
+            )
             parts += sorted((self._declared if voter else self._declared_by_checks).items())
         return sha256(json.dumps(parts, sort_keys=True, default=str).encode()).hexdigest()[:12]
+
+
+def _as_digested(file: Path, content: bytes) -> bytes:
+    """Return a module's text, whose encoding does not matter, or the bytes of data, which the voter reads itself."""
+    if not is_voter_file(file):
+        return content
+    return f"{decode_python(content, file, PolicyError).rstrip()}\n".lstrip().encode()
 
 
 def _read_source(path: Path | None) -> SourceFiles | None:
@@ -244,8 +258,8 @@ def _read_source(path: Path | None) -> SourceFiles | None:
     return None
 
 
-def _content_of(path: Path) -> bytes | None:
+def _content_of(path: Path, read: Callable[[Path, int], bytes] = read_binary) -> bytes | None:
     with suppress(OperatorError, OSError):
         if path.is_file():  # Reading a named pipe would block the node.
-            return read_file(path, MAX_SOURCE_BYTES)
+            return read(path, MAX_SOURCE_BYTES)
     return None

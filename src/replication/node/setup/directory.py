@@ -40,7 +40,6 @@ from pathlib import Path
 from typing import Final
 
 from replication._util.addresses import is_loopback, split_address
-from replication._util.codec import normalize_text_file
 from replication._util.files import (
     MAX_PEM_BYTES,
     locked_directory,
@@ -318,11 +317,12 @@ def read_revoked(file: Path) -> frozenset[str]:
     Raises:
         OperatorError: The file is unreadable or has an invalid line.
     """
-    if not file.exists():
-        return frozenset()
-    lines = normalize_text_file(read_file(file, MAX_REVOCATION_LIST_BYTES)).decode("utf-8", "replace").splitlines()
-    words = {number: line.split() for number, line in enumerate(lines, start=1)}
+    words = {number: line.split() for number, line in enumerate(_revocation_lines(file), start=1)}
     return frozenset(_parse_entry(fields[0], f"{file}, line {number}") for number, fields in words.items() if fields)
+
+
+def _revocation_lines(file: Path) -> list[str]:
+    return read_file(file, MAX_REVOCATION_LIST_BYTES).decode().splitlines() if file.exists() else []
 
 
 def add_revoked(node_dir: NodeDirectory, reference: str, *, intermediate: bool = False) -> str:
@@ -354,9 +354,8 @@ def append_revoked(file: Path, lines: Mapping[str, str]) -> None:
     with locked_directory(file.parent):
         known = read_revoked(file)
         if added := "".join(f"{line}\n" for entry, line in lines.items() if entry not in known):
-            # A manually edited file may lack the final newline.
-            before = normalize_text_file(read_bytes(file)) + b"\n" if known else b""
-            if len(content := before + added.encode()) > MAX_REVOCATION_LIST_BYTES:
+            before = "".join(f"{line}\n" for line in _revocation_lines(file))
+            if len(content := (before + added).encode()) > MAX_REVOCATION_LIST_BYTES:
                 raise OperatorError(f"{file} would exceed {MAX_REVOCATION_LIST_BYTES} bytes. Remove expired entries.")
             write_file(file, content)
 
@@ -372,8 +371,7 @@ def revoke_retired_roots(node_dir: NodeDirectory, before: bytes, trusted: bytes)
     append_revoked(node_dir.revoked, {entry: f"{entry} retired root CA" for entry in retired})
     with locked_directory(node_dir.revoked.parent):
         if not roots.keys().isdisjoint(read_revoked(node_dir.revoked)):
-            lines = normalize_text_file(read_bytes(node_dir.revoked)).decode("utf-8", "replace").splitlines()
-            kept = (line for line in lines if not line.startswith(tuple(roots)))
+            kept = (line for line in _revocation_lines(node_dir.revoked) if not line.startswith(tuple(roots)))
             write_file(node_dir.revoked, "".join(f"{line}\n" for line in kept).encode())
 
 

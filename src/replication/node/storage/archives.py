@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 DEFAULT_DIRECTORY: Final = "archives"
 """The archive directory, relative to the node directory."""
 
-_NAME: Final = re.compile(r"(.+)-([0-9]{12})-([0-9]{12})\.jsonl\.gz")
+_NAME: Final = re.compile(r"(.+)-([0-9]{12})-([0-9]{12})\.jsonl\.gz", re.IGNORECASE)
 
 
 class Archive(NamedTuple):

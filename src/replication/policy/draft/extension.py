@@ -32,7 +32,7 @@ def extend(text: str, tables: Mapping[str, str]) -> str:
     """
     expected, appended = parse_toml(text), ""
     with suppress(TOMLKitError, TomlError, ValueError):
-        document = tomlkit.parse(text.removeprefix("\ufeff"))
+        document = tomlkit.parse(text)
         tools = document.get("tools", {})
         for name, table in tables.items():
             drafted = parse_toml(table)["tools"]

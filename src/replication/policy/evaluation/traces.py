@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from enum import StrEnum
-from itertools import count
 from pathlib import Path
 from typing import IO, Any, Final
 
@@ -31,6 +30,7 @@ from agent_consensus.formats.names import AGENT_FORM, account_of, is_agent
 from agent_consensus.formats.transcripts import EntryKind, Transcript, TranscriptEntry, record
 from replication._util.files import read_file
 from replication._util.paths import open_file
+from replication._util.text import text_lines
 from replication.policy.errors import TraceError
 from replication.protocol.schema.call_masks import with_stand_ins
 from replication.protocol.schema.masks import Masker, plain_mask
@@ -234,7 +234,7 @@ class _TraceReader:
             if (resolved := file.resolve()) in self._seen_files:
                 continue
             self._seen_files.add(resolved)
-            if not is_directory or (file.name.endswith(_LINES_SUFFIXES) and _has_runs(file)):
+            if not is_directory or (file.name.lower().endswith(_LINES_SUFFIXES) and _has_runs(file)):
                 self._read_lines(file)
             else:
                 self.traces.skipped_files.append(file)
@@ -371,16 +371,12 @@ def _lines(file: Path) -> Iterator[tuple[str, bytes]]:
     location = str(file)
     try:
         stream: IO[bytes]
-        with open_file(file) as raw, _OPENERS.get(file.suffix, nullcontext)(raw) as stream:
-            for number in count(1):
+        with open_file(file) as raw, _OPENERS.get(file.suffix.lower(), nullcontext)(raw) as stream:
+            for number, line in text_lines(stream, MAX_RUN_BYTES + 1, file, TraceError):
                 location = f"{file}:{number}"
-                line = stream.readline(MAX_RUN_BYTES + 1)
-                if not line:
-                    return
                 if len(line) > MAX_RUN_BYTES:
                     raise TraceError(f"{location}: the line is longer than {MAX_RUN_BYTES} bytes. Split the run.")
-                if line.strip():
-                    yield location, line
+                yield location, line
     except (OSError, EOFError, lzma.LZMAError, zlib.error) as error:
         problem = getattr(error, "strerror", None) or error
         raise TraceError(f"{location}: the file cannot be read: {problem}. Check the path and the file.") from error

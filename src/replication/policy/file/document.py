@@ -150,7 +150,7 @@ def _statements(text: str) -> Iterator[tuple[int, str, dict[str, Any]]]:
     `tomllib` reports no positions. A statement is the shortest run of lines that it accepts.
     """
     pending: list[str] = []
-    for number, line in enumerate(text.removeprefix("\ufeff").split("\n"), 1):
+    for number, line in enumerate(text.split("\n"), 1):
         pending.append(line)
         if len(pending) > 1 and not any(end in line for end in ("]", "}", "'''", '"""')):
             continue

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from replication._util.codec import decode, normalize_text_file
+from replication._util.codec import decode
 from replication._util.errors import MalformedError
+from replication._util.text import trim
 from replication.errors import VerificationError
 
 T = TypeVar("T")
@@ -18,12 +19,12 @@ def require(condition: object, message: str) -> None:
 
 
 def read(raw: bytes, kind: type[T], prefix: str = "") -> T:
-    """Decode one line of canonical JSON, ignoring its line ending.
+    """Decode one line of canonical JSON, ignoring the blanks around it.
 
     Raises:
         VerificationError: The line is malformed. The message starts with `prefix`.
     """
     try:
-        return decode(normalize_text_file(raw), kind)
+        return decode(trim(raw), kind)
     except MalformedError as error:
         raise VerificationError(f"{prefix}{error}") from error

@@ -21,10 +21,11 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication._util.codec import CanonicalStruct, decode, encode, normalize_text_file, signing_input
+from replication._util.codec import CanonicalStruct, decode, encode, signing_input
 from replication._util.errors import MalformedError
 from replication._util.files import read_file, write_file
 from replication._util.paths import make_directory, remove_file
+from replication._util.text import trim
 from replication._util.times import host_time_ms
 from replication.api.messages.voting import StatementInfo, SubmitStatementRequest
 from replication.errors import OperatorError
@@ -89,9 +90,7 @@ class ConsoleDirectory:
     def device_request(self, approver: str) -> DeviceSigned[Device] | None:
         """Return the enrollment request that an invited approver's device submitted, or None if there is none."""
         with suppress(OperatorError, MalformedError):
-            return decode(
-                normalize_text_file(read_file(self.device_request_file(approver), 4096)), DeviceSigned[Device]
-            )
+            return decode(trim(read_file(self.device_request_file(approver), 4096)), DeviceSigned[Device])
         return None
 
 

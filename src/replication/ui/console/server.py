@@ -24,6 +24,7 @@ from replication._util.host.systemd import notify_ready
 from replication._util.http import serve_http
 from replication._util.listener import listening
 from replication._util.paths import require_exclusive
+from replication._util.tls_files import pem_path
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import CallerError, OperatorError
@@ -209,10 +210,12 @@ def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:
     try:
         for file in filter(None, (address.certificate, address.key, address.proxy_certificate)):
             require_exclusive(file)
-        context.load_cert_chain(address.certificate, address.key)
+        with pem_path(address.certificate) as chain, pem_path(address.key or address.certificate) as key:
+            context.load_cert_chain(chain, key)
         if address.proxy_certificate:
             # The proxy's certificate is the only trust anchor, regardless of its issuer.
-            context.load_verify_locations(address.proxy_certificate)
+            with pem_path(address.proxy_certificate) as proxy:
+                context.load_verify_locations(proxy)
             context.verify_mode = ssl.CERT_REQUIRED
             context.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
     except OSError as error:

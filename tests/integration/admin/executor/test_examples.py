@@ -555,9 +555,10 @@ class TestRevocation:
     def test_unusable_file_or_url_spares_no_other_token_and_is_not_quoted(self, provider: Provider, act: Act) -> None:
         assert act("a", REVOKE_URL="http://127.0.0.1:s3cr3t/revoke")[0] == 1
         (provider.tokens / "a").write_bytes(b"\xef\xbb\xbft0ken+a\r\n")
-        for name, content in (("empty", b""), ("lines", b"t0ken\nt0ken"), ("wide", "t0ken".encode("utf-16"))):
+        for name, content in (("empty", b""), ("lines", b"t0ken\nt0ken"), ("wide", b"t0ken\xe9")):
             (provider.tokens / name).write_bytes(content)
-        expected = "the file must contain one line of UTF-8 text: empty, lines, wide\nrevoked and checked: a"
+        expected = "the file is not UTF-8 text; save it as UTF-8: wide\n"
+        expected += "the file must contain one line of UTF-8 text: empty, lines\nrevoked and checked: a"
         assert act("*") == (75, expected)
 
 

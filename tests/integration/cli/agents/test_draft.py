@@ -244,7 +244,7 @@ tools.delete_order.known = { amount = [{ min = 0, max = 2 }] }
 tools.read_ticket.reads = true  # first
 user = "trusted"  # second
 """,
-    "inline": """\ufeff# Mine\r
+    "inline": """# Mine\r
 user = "trusted"  # first\r
 tools = { read_ticket.reads = true, delete_order = { review = "args.id == 1", known.amount = [{ min=0, max=2 }] } }\r
 # second\r
@@ -257,7 +257,7 @@ def test_draft_with_existing_file_adds_labels_and_keeps_rules_and_comments(form:
     POLICY.write_bytes(EXISTING[form].encode())
     POLICY.chmod(0o640)
     add_run(TICKET + MAILED + ran("delete_order", "", "3", id="1", amount=9, cc=None))
-    expected = tomllib.loads(EXISTING[form].removeprefix("\ufeff"))
+    expected = tomllib.loads(EXISTING[form])
     expected["tools"]["send_email"] = {"content": ["body"]}
     expected["tools"]["delete_order"] = {
         "content": [],

@@ -124,7 +124,7 @@ def test_report_does_not_confirm_an_approved_change_that_the_ledger_skipped(tmp_
 def test_verify_names_an_empty_file(exported, tmp_path, capsys):
     (tmp_path / "nothing.json").touch()
     code = main(["verify", str(tmp_path / "nothing.json"), "--genesis", str(exported / "genesis.json")])
-    assert (code, "nothing.json is empty" in " ".join(capsys.readouterr().err.split())) == (7, True)
+    assert (code, "nothing.json is empty" in " ".join(capsys.readouterr().err.split())) == (8, True)
 
 
 @pytest.mark.usefixtures("fast_signatures")

@@ -183,7 +183,7 @@ def test_tokens_admit_only_their_own_source_and_survive_a_bad_edit(tmp_path: Pat
 
     (tmp_path / "falco.token").write_text(f"\ufeff{'#' * 40}\r\n{old}\r\n\r\n{new} \r\n")
     tokens.reload("falco")
-    for content in (b"", b"hunter2", old.encode("utf-16"), f'"{old}"'.encode(), f"TOKEN={old}".encode()):
+    for content in (b"", b"hunter2", f'"{old}"'.encode(), f"TOKEN={old}".encode()):
         (tmp_path / "falco.token").write_bytes(content)
         with pytest.raises(ConfigError) as raised:
             tokens.reload("falco")

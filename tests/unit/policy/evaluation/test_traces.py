@@ -113,7 +113,7 @@ MALFORMED = [
 
 @pytest.mark.parametrize(
     "line",
-    [b"{", b"\xff\xfe{", b"[" * 100_000, *(json.dumps(item).encode() for item in MALFORMED)],
+    [b"{", b"[" * 100_000, *(json.dumps(item).encode() for item in MALFORMED)],
     ids=lambda line: str(len(line)),
 )
 def test_read_traces_with_malformed_line_names_file_and_line(tmp_path: Path, line: bytes) -> None:

@@ -148,7 +148,7 @@ def test_parse_genesis_with_invalid_field_raises_genesis_error(path: str, value:
 
 def test_genesis_file_with_noncanonical_layout_or_missing_file_is_rejected(tmp_path: Path) -> None:
     raw = build_genesis(founders())
-    for other in (raw + b" ", raw.replace(b"  ", b"\t"), json.dumps(json.loads(raw)).encode(), b"", b"[]", raw[:-9]):
+    for other in (raw + b".", raw.replace(b"  ", b"\t"), json.dumps(json.loads(raw)).encode(), b"", b"[]", raw[:-9]):
         with pytest.raises(GenesisError):
             parse_genesis(other)
     with pytest.raises(GenesisError, match="nothing cannot be read"):

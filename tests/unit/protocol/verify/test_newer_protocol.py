@@ -187,7 +187,7 @@ def test_genesis_file_with_a_newer_protocol_explains_what_cannot_be_read(
     assert verify_certificate(builder.certificate(1), builder.genesis).authorizes
     with pytest.raises(unreadable):
         parse_genesis(builder.genesis.raw.replace(b"genesis-4", b"genesis-5"))
-    for text in with_unknown_field(builder.certificate(1)), b"\xff", b"[]", b'{"epochs":1}':
+    for text in with_unknown_field(builder.certificate(1)), "\xff", "[]", '{"epochs":1}':
         with pytest.raises(failed):
             verify_certificate(text, builder.genesis)
     with pytest.raises(failed):
