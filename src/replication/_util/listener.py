@@ -20,7 +20,6 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from heapq import nlargest
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -31,6 +30,7 @@ from replication._util.host.linux import O_PATH
 from replication._util.logs import LimitedLog, describe
 from replication._util.paths import require_exclusive
 from replication._util.ratelimit import RateLimiter
+from replication._util.turns import in_turns
 
 MAX_CONNECTIONS: Final = 2048
 """The maximum number of incoming connections. Each unauthenticated connection takes about 20 KiB, 40 MiB in total."""
@@ -241,12 +241,9 @@ def select_evictions(holders: Mapping[T, str], count: int) -> list[T]:
 
     `holders` maps the connections, oldest first, to the names of their clients.
     """
-    remaining = Counter(holders.values())
-    ranks: dict[T, int] = {}
-    for connection, holder in holders.items():
-        ranks[connection] = remaining[holder]
-        remaining[holder] -= 1
-    return nlargest(count, ranks, key=ranks.__getitem__)
+    # The clients take turns to keep their newest connections, and the connections that come last are closed first.
+    kept_first = in_turns(reversed(list(holders)), holders.__getitem__)
+    return kept_first[::-1][:count]
 
 
 @contextmanager

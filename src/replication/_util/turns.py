@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from itertools import count
 from typing import TypeVar
 
 _Item = TypeVar("_Item")
@@ -11,11 +12,9 @@ _Item = TypeVar("_Item")
 
 def in_turns(items: Iterable[_Item], party_of: Callable[[_Item], Hashable]) -> list[_Item]:
     """Return the first item of every party, then the second items, and so on. Each turn keeps the given order."""
-    turns: Counter[Hashable] = Counter()
+    turns = defaultdict[Hashable, Iterator[int]](count)
 
     def next_turn(item: _Item) -> int:
-        party = party_of(item)
-        turns[party] += 1
-        return turns[party]
+        return next(turns[party_of(item)])
 
     return sorted(items, key=next_turn)
