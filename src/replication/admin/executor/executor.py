@@ -18,6 +18,7 @@ import logging
 import time
 from collections.abc import Collection, Coroutine, Iterator
 from dataclasses import dataclass
+from functools import cache, partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -96,7 +97,7 @@ class Executor:
         self._executing: set[str] = set()
         self._is_delivering = False
         self._resend_at: dict[str, float] = {}
-        self._logged: set[str] = set()
+        self._log_once = cache(partial(logger.error, "%s"))
         now = time.monotonic()
         for attempt in self.journal.attempts():
             if attempt.turn is not None:
@@ -274,8 +275,3 @@ class Executor:
                 self._resend_at[attempt.digest] = time.monotonic() + RESEND_SECONDS
         self._is_delivering = False
         self.status_sync.changed.set()
-
-    def _log_once(self, text: str) -> None:
-        if text not in self._logged:
-            self._logged.add(text)
-            logger.error("%s", text)

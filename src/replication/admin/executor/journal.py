@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Collection, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
 import msgspec
 from msgspec import Struct
@@ -79,7 +79,7 @@ class Attempt(Struct, frozen=True):
         return self.outcome in _FINAL
 
 
-class Journal:
+class Journal(AbstractContextManager["Journal"]):
     """A durable record of an executor's attempts to execute decisions.
 
     Use the journal as a context manager. The file is created if necessary, is readable only by its owner, and stays
@@ -104,9 +104,6 @@ class Journal:
                 raise self._damaged(report)
             self.attempts()  # Decode every row now, so that damage is found before any action runs.
             cleanup.pop_all()
-
-    def __enter__(self) -> Self:
-        return self
 
     def __exit__(self, *_: object) -> None:
         with closing(self._connection):

@@ -119,7 +119,7 @@ def stop_pids(
 
 
 @dataclass(slots=True)
-class LocalCluster:
+class LocalCluster(contextlib.AbstractContextManager["LocalCluster"]):
     """A group of nodes that run as child processes, one per node directory.
 
     When used as a context manager, it stops the nodes on exit.
@@ -135,9 +135,6 @@ class LocalCluster:
     children: dict[Path, subprocess.Popen[bytes]] = field(default_factory=dict)
     is_attached: bool = False
     sidecar_options: Sequence[str] = ()
-
-    def __enter__(self) -> LocalCluster:
-        return self
 
     def __exit__(self, *details: object) -> None:
         self.stop()
