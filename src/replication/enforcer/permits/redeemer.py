@@ -148,7 +148,7 @@ class Redeemer:
         check_permit(permit, self._gate.genesis, self._gate.voters(), require_running(self._gate, call), host_time_ms())
 
     async def _end(self, stored: StoredCall, step: str = "") -> bool:
-        self._witnessed.forget(stored)
+        self._witnessed.forget(stored.request)
         return await self._store.run(partial(self._store.finish, stored, step=step, is_use=True))
 
     async def _give_up(self, stored: StoredCall, error: Exception) -> None:

@@ -140,7 +140,7 @@ class CallTracker:
         if (lookup := self._lookups.get(stored.request)) is not None:
             await asyncio.wait([lookup])
         finish = partial(self._store.finish, stored, step=step, ending=StepEnding.WITHDRAWN, declined_ms=declined_ms)
-        self._witnessed.forget(stored)
+        self._witnessed.forget(stored.request)
         if await self._store.run(finish) and not stored.asks_user:
             await self._send_withdrawal(stored.permit, stored)
         self.announce_answer(stored)

@@ -55,11 +55,8 @@ class WitnessedCalls:
         remember(self._calls, stored.request, attempts, MAX_WITNESSED)
         return attempts
 
-    def forget(self, stored: StoredCall) -> None:
-        """Forget a call, whose answer this process can then no longer use."""
-        self._forget(stored.request)
-
-    def _forget(self, request: str) -> None:
+    def forget(self, request: str) -> None:
+        """Forget the call with this request digest, whose answer this process can then no longer use."""
         self._calls.pop(request, None)
         self._watched.pop(request, None)
 
@@ -80,7 +77,7 @@ class WitnessedCalls:
             }
             for request, (agent, end_ms) in list(self._watched.items()):
                 if agent not in running or host_time_ms() > end_ms:
-                    self._forget(request)
+                    self.forget(request)
 
     async def close(self) -> None:
         """Stop watching."""

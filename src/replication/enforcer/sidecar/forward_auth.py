@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import logging
 import re
+import secrets
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Final
@@ -31,7 +32,6 @@ from replication.enforcer.sidecar.adapter import (
     Route,
     error_response,
     json_response,
-    new_key,
     require_allowed,
 )
 from replication.errors import InvalidToolCallError, PermitError, PermitPendingError
@@ -58,7 +58,7 @@ async def _authorize(request: AdapterRequest) -> AdapterResponse:
     tool = unquote(route["tool"])[:MAX_TARGET_LENGTH]
     if route["check"] == "gate":
         return _check_gate(request.check(), tool)
-    key = request.header("Idempotency-Key") or new_key()
+    key = request.header("Idempotency-Key") or secrets.token_hex(16)  # The caller needs it to retry a pending call.
     call = await _read_call(request, tool, route["appended"], key)
     try:
         await request.decide(call)
