@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -90,12 +91,13 @@ def _check_acceptance(config: ClientConfig, nodes: Sequence[Endpoint], seconds: 
 def _refusal(config: ClientConfig, seconds: float, node: Endpoint) -> ReplicationError | None:
     """Request a file that does not exist. A node looks for the file only after it has accepted the caller."""
     try:
-        with Client(
-            replace(config, endpoints=(node,), discover_voters=False), rounds=1, timeout_seconds=seconds
-        ) as client:
+        with (
+            suppress(NotFoundError),
+            Client(
+                replace(config, endpoints=(node,), discover_voters=False), rounds=1, timeout_seconds=seconds
+            ) as client,
+        ):
             client.call(GetStatusListFileRequest("acp-doctor"))
-    except NotFoundError:
-        return None
     except ReplicationError as error:
         return error
     return None

@@ -158,8 +158,7 @@ def prepare_cluster(
                 note(f"The voters enforce {directory / DEFAULT_NAME}. To change it, edit it and run: acp policy reload")
         remember(directory)
     files = CopiedFiles.of(source)
-    for line in files.describe():
-        note(line)
+    note(*files.describe())
     _renew_certificates(directory)
     return files
 
