@@ -20,7 +20,7 @@ from replication._util.times import host_time_ms, parse_time_range
 from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
 from replication.cli.common.connection import ConnectionOptions
-from replication.cli.common.options import parse_agent_name, reject_options
+from replication.cli.common.options import parse_agent_name, parse_single_name, reject_options
 from replication.cli.common.output import CommandResult, note
 from replication.cli.common.permit_views import audit_report, call_document, call_line, finding_lines
 from replication.cli.common.signals import StoppableRunner, until_stopped
@@ -52,7 +52,9 @@ def permits(
         ),
     ] = None,
     conversation: Annotated[str, "Show the timeline of the conversation with this ID. Requires --agent."] = "",
-    tool: Annotated[str, "Show only calls to this tool. Default: all tools."] = "",
+    tool: Annotated[
+        str, typer.Option(help="Show only calls to this tool. Default: all tools.", callback=parse_single_name)
+    ] = "",
     outcome: Annotated[
         Literal["allowed", "denied", "reviewed", "error"] | None,
         typer.Option(help="Outcome of the calls to show. 'denied' includes denials by approvers. Default: any."),

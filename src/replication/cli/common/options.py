@@ -24,7 +24,7 @@ DeviceOption = Annotated[Path | None, "Device key file, for acting as an approve
 
 
 def _announce_voter_file(policy: str) -> str:
-    if policy.endswith(".py"):
+    if policy.lower().endswith(".py"):
         note(
             f"{policy} votes only on proposals, so every tool call goes to review. To judge tool calls too, name the "
             "function under [voter] in a policy file."
@@ -160,6 +160,6 @@ def is_entered(ctx: typer.Context, name: str | None) -> bool:
     return getattr(ctx.get_parameter_source(name or ""), "name", "") == "COMMANDLINE"
 
 
-def to_milliseconds(seconds: float | None, option: str = "") -> int | None:
+def to_milliseconds(seconds: float | None) -> int | None:
     """Convert the value of a duration option from seconds to whole milliseconds, passing None through."""
     return None if seconds is None else round(seconds * 1000)

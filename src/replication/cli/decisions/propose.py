@@ -88,7 +88,7 @@ def propose(
     ] = False,
     window: WindowOption = None,
     expiry: Annotated[
-        float | None, "Time in seconds until the proposal expires, or 0 for one week. Default: set by the voting rules."
+        float | None, "Time until the proposal expires, or 0 for one week. Default: set by the voting rules."
     ] = None,
     keep: Annotated[
         str | None,
@@ -163,11 +163,9 @@ def propose(
     if is_release and request_id is None:  # A retry finds no hold, because its first attempt has ended them.
         _require_hold(reaching, target, seen)
     content = parse_evidence(evidence) if evidence else None
-    durations = {"window_ms": to_milliseconds(window, "--window"), "expiry_ms": to_milliseconds(expiry, "--expiry")}
+    durations = {"window_ms": to_milliseconds(window), "expiry_ms": to_milliseconds(expiry)}
     if cooldown is not None:
-        durations["cooldown_ms"] = cooldown_ms = parse_duration_ms(cooldown, "--cooldown")
-        if cooldown_ms > MAX_COOLDOWN_MS:
-            raise CallerError(f"--cooldown {cooldown} is too long. Specify at most 7d.")
+        durations["cooldown_ms"] = parse_duration_ms(cooldown, "--cooldown", min_ms=1000, max_ms=MAX_COOLDOWN_MS)
     if is_release and incident is None and not content and request_id is None and cooldown is None:
         incident = SHARED_RELEASE
     earlier = client.summary().total_proposals if incident else 0

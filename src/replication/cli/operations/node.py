@@ -85,7 +85,7 @@ def health(
         Literal["live", "ready"],
         "Check to run: live (the process responds) or ready (a rolling update may stop the next voter).",
     ] = "live",
-    timeout: Annotated[float, typer.Option(help="Timeout of the health check in seconds.", min=0.1)] = 5.0,
+    timeout: Annotated[float, typer.Option(help="Timeout of the health check.", min=0.1)] = 5.0,
 ) -> CommandResult:
     """Check the health of the node on this host.
 
