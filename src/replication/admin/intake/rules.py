@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -24,6 +24,7 @@ from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import ACTION_FORM, is_action
 from replication.errors import UsageError
 from replication.policy.cel import Expression, ExpressionError, Variable, bind, short_text
+from replication.policy.cel_syntax import CelCall, calls_in
 from replication.protocol.schema.kinds import ProposalKind, kind_of
 from replication.protocol.schema.masks import mask_incident
 from replication.protocol.schema.restrictions import Restriction, new_restriction_error
@@ -41,10 +42,6 @@ _VALUE_CHARACTERS: Final = 256
 
 _SCOPE: Final = (Variable("alert", "map(string, dyn)", "The alert, which is untrusted."),)
 _KINDS: Final = (ProposalKind.HOLD, ProposalKind.TERMINATION, ProposalKind.TASK)
-_STRUCTURE: Final = re.compile(
-    r"""//.*|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])*'|(?P<loop>\.\s*(?:all|exists|exists_one|map|filter)\s*\()|[()]"""
-)
-"""Matches the comments, strings, parentheses and starts of loops in an expression."""
 
 
 class AlertRuleSettings(msgspec.Struct, frozen=True):
@@ -120,7 +117,7 @@ class AlertRule:
             reject_setting("cooldown", settings.cooldown, "it must be from 1s to 7d")
         sources = {key: getattr(settings, key) for key in ("when", "target", "incident", "evidence")}
         self._expressions = {key: _compile(key, text) for key, text in sources.items() if text is not None}
-        self._has_loop = any(_loop_depth(expression.source) for expression in self._expressions.values())
+        self._has_loop = any(_loops_in(expression.source) for expression in self._expressions.values())
 
     def apply(self, alert: dict[str, Any], context: cel.Context, present: cel.Context) -> AlertReport | str:
         """Return the report about an alert, or why the rule does not match. Raise `UsageError` if the rule fails.
@@ -208,7 +205,7 @@ def _compile(key: str, source: str) -> Expression:
         expression = Expression(source, _SCOPE)
     except ExpressionError as error:
         raise ConfigError(f"""{key} is not valid CEL (fixed text needs its own quotes: '"text"'): {error}""") from error
-    if _loop_depth(source) > 1:
+    if any(outer.name.start() < inner.name.start() < outer.end for inner, outer in pairwise(_loops_in(source))):
         raise ConfigError(f"{key} has a loop within a loop, with which one alert could stall the intake. Use `in`")
     return expression
 
@@ -219,17 +216,8 @@ def _without_nulls(value: object) -> object:
     return value
 
 
-def _loop_depth(source: str) -> int:
-    """Return the number of loops in an expression that lie within each other."""
-    opened: list[bool] = []
-    deepest = 0
-    for match in _STRUCTURE.finditer(source):
-        if match["loop"] or match[0] == "(":
-            opened.append(bool(match["loop"]))
-        elif match[0] == ")":
-            del opened[-1:]
-        deepest = max(deepest, sum(opened))
-    return deepest
+def _loops_in(source: str) -> list[CelCall]:
+    return [call for call in calls_in(source) if call.is_loop]
 
 
 def _count_values(value: object) -> int:
