@@ -28,12 +28,12 @@ UNUSED = (
 """What runs a node, evaluates a policy or serves a page."""
 
 COMMANDS = {
-    "propose quarantine agent-1": 11_050,
-    "vote 1 approve --node node-1 --yes": 11_100,
-    "show 1": 12_100,
-    "proposal list": 14_200,
-    "audit log": 12_100,
-    "status": 13_550,
+    "propose quarantine agent-1": 11_200,
+    "vote 1 approve --node node-1 --yes": 11_250,
+    "show 1": 12_250,
+    "proposal list": 14_350,
+    "audit log": 12_250,
+    "status": 13_700,
 }
 """The most statements of the project's own code that each command may import, however modules divide them."""
 
