@@ -18,7 +18,7 @@ from agent_consensus.errors import InvalidToolCallError
 from agent_consensus.values import is_data
 
 _NAMED: Final = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
-_VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+VARIADIC: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 class BoundCall:
@@ -136,7 +136,7 @@ def _named_parameters(signature: Signature) -> dict[str, Parameter]:
 def _forwarding_chain(function: Callable[..., Any]) -> list[Signature]:
     """Return the signatures from `function` inwards, up to the first that names all of its parameters."""
     signature = inspect.signature(function, follow_wrapped=False)
-    is_variadic = any(parameter.kind in _VARIADIC for parameter in signature.parameters.values())
+    is_variadic = any(parameter.kind in VARIADIC for parameter in signature.parameters.values())
     inner = _wrapped_by(function) if is_variadic else None
     return [signature] if inner is None else [signature, *_forwarding_chain(inner)]
 

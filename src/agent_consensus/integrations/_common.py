@@ -18,6 +18,7 @@ from copy import copy, deepcopy
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from hashlib import sha256
+from inspect import isawaitable
 from typing import Any, Final, NamedTuple, TypedDict, Unpack
 from weakref import WeakValueDictionary
 
@@ -141,6 +142,11 @@ class HeldError:
         """Raise the error. If it has expired, the call needs a new permit request instead."""
         if time.monotonic() < self._expires_at:
             raise self._error
+
+
+async def resolved(result: Any) -> Any:
+    """Return the result of a callback that may be synchronous or asynchronous."""
+    return await result if isawaitable(result) else result
 
 
 def have_same_encoding(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar, cast
 
 from agent_consensus.client import Gate, PermitClient
 from agent_consensus.errors import CallerError, InvalidToolCallError, PermitDeniedError
-from agent_consensus.integrations._binding import BoundCall
+from agent_consensus.integrations._binding import VARIADIC, BoundCall
 from agent_consensus.integrations._common import ContextSource, Enforcement, RunningTool, ToolCallOptions
 from agent_consensus.integrations._function_transcripts import (
     AdmittedCall,
@@ -146,8 +146,7 @@ class _ProtectedFunction:
                 "them. Put @protect innermost, directly above the function."
             )
         self._signature = inspect.signature(function)
-        variadic = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
-        parameters = [key for key, parameter in self._signature.parameters.items() if parameter.kind not in variadic]
+        parameters = [key for key, parameter in self._signature.parameters.items() if parameter.kind not in VARIADIC]
         if isinstance(ignore, str) or not set(ignore) <= set(parameters):
             raise CallerError(
                 f"ignore must list named parameters of {self._name}, which are {parameters}, not {ignore!r:.80}."

@@ -22,6 +22,7 @@ from agents.mcp import MCPUtil
 from agent_consensus._locks import ProcessLock
 from agent_consensus.collection.history import Recent
 from agent_consensus.errors import CallerError, InvalidToolCallError
+from agent_consensus.integrations._common import resolved
 from agent_consensus.integrations._internals import require_internals
 from agent_consensus.integrations._nesting import assigned
 
@@ -288,9 +289,7 @@ def intercept_handoff_input(
 
     async def on_handoff(context: Any, value: Any) -> None:
         async with admitted(context, {"input": value}) as approved:
-            result = callback(context, approved["input"])
-            if inspect.isawaitable(result):
-                await result
+            await resolved(callback(context, approved["input"]))
 
     rebuilt = handoff(target, tool_name_override=item.tool_name, on_handoff=on_handoff, input_type=input_type)
     return cast("Callable[[Any, str], Awaitable[Any]]", rebuilt.on_invoke_handoff)

@@ -20,7 +20,7 @@ from contextvars import ContextVar
 from copy import copy
 from dataclasses import asdict
 from functools import wraps
-from inspect import isawaitable, iscoroutinefunction
+from inspect import iscoroutinefunction
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
@@ -61,6 +61,7 @@ from agent_consensus.integrations._common import (
     HeldError,
     HeldPermit,
     RunningTool,
+    resolved,
     running_tools,
 )
 from agent_consensus.integrations._entry_points import checks
@@ -432,7 +433,7 @@ class _AgentProtection:
             context = getattr(arguments[0], "ctx_wrapper", arguments[0])
             try:
                 async with self.admitted(context, name, values_of(*arguments)):
-                    return await _resolved(function(*arguments))
+                    return await resolved(function(*arguments))
             except _REFUSALS as error:
                 return str(error)
 
@@ -782,7 +783,3 @@ def _parse(text: str | None) -> dict[str, Any]:
 
 def _patch_values(operation: Any) -> dict[str, Any]:
     return {name: getattr(operation, name) for name in ("type", "path", "diff", "move_to")}
-
-
-async def _resolved(result: Any) -> Any:
-    return await result if isawaitable(result) else result

@@ -17,7 +17,6 @@ from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
-from inspect import isawaitable
 from typing import Any, Final, NamedTuple, Unpack
 
 from pydantic_ai import Agent, RunContext, UserPromptNode
@@ -39,6 +38,7 @@ from agent_consensus.integrations._common import (
     RunningTool,
     ToolCallOptions,
     have_same_encoding,
+    resolved,
     running_tools,
 )
 from agent_consensus.integrations._entry_points import checks
@@ -442,8 +442,7 @@ def _protect_leaf(enforcement: Enforcement, toolset: AbstractToolset[Any]) -> Ab
         return _ProtectedToolset(toolset, enforcement)
 
     async def create(ctx: RunContext[Any]) -> AbstractToolset[Any] | None:
-        result = toolset.toolset_func(ctx)
-        created = await result if isawaitable(result) else result
+        created = await resolved(toolset.toolset_func(ctx))
         return None if created is None else _protect_leaves(enforcement, created)
 
     return DynamicToolset(create, per_run_step=toolset.per_run_step, id=toolset.id)
