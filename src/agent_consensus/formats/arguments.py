@@ -13,6 +13,7 @@ import json
 import re
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -141,10 +142,8 @@ class Renderer:
 
     def _bytes(self, encoded: str) -> str:
         """Render bytes as the text that policies see, or in base64 if they are not UTF-8."""
-        try:
+        with suppress(ValueError):
             raw = b64decode(encoded, validate=True)
             if b64encode(raw).decode() == encoded:
                 return f"bytes({self._string(raw.decode())})"
-        except ValueError:
-            pass
         return f"bytes(base64 {self._string(encoded)})"
