@@ -65,6 +65,8 @@ def test_up_with_running_cluster_starts_no_processes(running: Path) -> None:
 def test_up_renews_expiring_tls_certificates(running: Path) -> None:
     renewed = run_acp("admin", "certs", "renew", str(running / "node-1"), "--ca-dir", str(running), "--days", "1")
     assert renewed.code == ExitCode.OK, renewed.err
+    refused = run_acp("admin", "certs", "renew", str(running), "--ca-dir", str(running / "node-1"))
+    assert (refused.code, "has its own CA" in refused.err) == (ExitCode.USAGE, True)
     renew_clients(running, 1)
     again = run_acp("up", "--detach", "--json", directory=running)
     assert (again.code, list(again.json["started"])) == (ExitCode.OK, []), "no process restarts"

@@ -16,7 +16,7 @@ from tests.support.saved_files import POLICY, VOTER, command, node_digest, sampl
 
 import replication
 from replication._util.appending import append_lines
-from replication._util.files import read_file
+from replication._util.files import read_file, read_private, write_private
 from replication.cli.common.main import ExitCode
 from replication.cli.decisions.propose import parse_evidence
 from replication.errors import OperatorError, ReplicationError, VerificationError
@@ -24,7 +24,9 @@ from replication.node.setup.config import NodeConfig, read_config, write_config
 from replication.node.setup.directory import append_revoked, read_revoked
 from replication.policy.errors import PolicyError
 from replication.policy.evaluation.traces import read_traces
+from replication.policy.file.loading import read_policy
 from replication.policy.source_files import SourceFiles, read_copy, write_copy
+from replication.protocol.crypto.pki import create_csr
 from replication.verify import load_genesis, verify_certificate, verify_export
 
 SOURCE = Path(replication.__file__).parents[1]
@@ -164,6 +166,33 @@ def test_misnamed_policy_file_is_refused_with_its_name(tmp_path, name):
     (directory / name).write_text('agents = ["payments"]')
     with pytest.raises(PolicyError, match=f"{re.escape(name)}' looks like a policy file.*Rename it"):
         SourceFiles.read(directory)
+
+
+@pytest.mark.parametrize("name", ["b.txt", "b", "b,toml", "b.toml.new.txt", "a.toml (new).txt", "#1 b.toml.txt"])
+def test_policy_under_any_other_plain_name_is_refused(tmp_path, name):
+    test_misnamed_policy_file_is_refused_with_its_name(tmp_path, name)
+
+
+def test_every_visible_toml_file_is_loaded_and_notes_are_not(tmp_path):
+    for name in "#1 a.toml", "~b.toml", "c.old.toml":
+        (tmp_path / name).write_text("agents = []")
+    (tmp_path / "notes.txt").write_text('Write this:\nagents = ["a"]')
+    (tmp_path / "limits").write_text("amount = 5")
+    assert [Path(path).name for path in read_policy(tmp_path)] == ["#1 a.toml", "c.old.toml", "~b.toml"]
+
+
+def test_pem_file_with_a_blank_line_after_every_line_is_read(tmp_path):
+    key, request = create_csr("a")[::-1]
+    for content, read in (key, read_private), (request, lambda file: read_file(file, 4096)):
+        write_private(tmp_path / "file.pem", content.replace(b"\n", b"\n \n"))
+        assert read(tmp_path / "file.pem") == content
+
+
+def test_unreadable_epochs_do_not_make_a_certificate_forged(home, kinds, tmp_path):
+    (certificate := tmp_path / "a.json").write_bytes(kinds["certificate"].content)
+    (epochs := tmp_path / "b.json").write_bytes(kinds["certificate"].content.strip()[:-1])
+    result = command("verify", certificate, "--genesis", home / "genesis.json", "--epochs", epochs)
+    assert (result[0], "Cannot read epoch proofs" in result[1]) == (8, True)
 
 
 def test_copy_has_the_policy_files_and_none_that_editors_or_kubernetes_leave(tmp_path):

@@ -73,9 +73,16 @@ def read_file(
     """
     # UTF-16 takes up to twice as many bytes, and two for its mark.
     raw = read_binary(path, limit, error_class, hint, stored_limit=2 * limit + 2)
-    if len(data := decode_text(raw, path, error_class).encode()) > limit:
+    if len(data := _as_utf8(raw, path, error_class)) > limit:
         raise error_class(_TOO_LARGE.format(path, limit))
     return data
+
+
+def _as_utf8(raw: bytes, path: object, error_class: type[OperatorError]) -> bytes:
+    """Decode a file. A PEM file also loses its blank lines, which parsers take for the end of a header."""
+    data = decode_text(raw, path, error_class).encode()
+    is_pem = data.lstrip().startswith(b"-----BEGIN ")
+    return b"".join(filter(bytes.strip, data.splitlines(keepends=True))) if is_pem else data
 
 
 def read_binary(
@@ -278,7 +285,7 @@ def _require_owner(path: str | os.PathLike[str], status: os.stat_result) -> None
 
 def read_private(path: str | os.PathLike[str]) -> bytes:
     """Return a private text file in UTF-8, as `read_file` does. Raise `KeyFileError` as `read_private_binary` does."""
-    return decode_text(read_private_binary(path), path, KeyFileError).encode()
+    return _as_utf8(read_private_binary(path), path, KeyFileError)
 
 
 def read_private_binary(path: str | os.PathLike[str]) -> bytes:

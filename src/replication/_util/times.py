@@ -99,7 +99,7 @@ def _with_date(text: str, now_ms: int) -> str:
 
 def _span(text: str, now_ms: int) -> tuple[int, int]:
     """Return the first millisecond of a time, and the length of the day, hour, minute or second that it names."""
-    text = re.sub(r"(?<![^ T])(?=[0-9]:)", "0", text.strip())
+    text = re.sub(r"(?<![^ T])(?=[0-9]:)", "0", re.sub(r" \([^()]* ago\)$", "", text.strip()))
     if (age_ms := _sum_ms("0s" if text in ("now", "just now") else text.removesuffix(" ago"))) is not None:
         return now_ms - age_ms, 1
     if unix := re.fullmatch(r"([0-9]{13})|[0-9]{10}(?:\.[0-9]+)?", text):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,4 +20,7 @@ def pem_path(file: Path) -> Iterator[str]:
         with os.fdopen(writer, "wb") as stream:
             os.set_blocking(writer, False)  # Nothing reads yet, so a full pipe must fail.
             stream.write(content)
-        yield f"/dev/fd/{reader}"
+        try:
+            yield f"/dev/fd/{reader}"
+        except OSError as error:  # OpenSSL rewinds a file that it cannot parse, and `ssl` reports only that failure.
+            raise OSError("the content is invalid") if error.errno == errno.ESPIPE else error from None

@@ -78,3 +78,8 @@ def test_read_labels_beyond_the_limit_raises(read, monkeypatch):
     monkeypatch.setattr(module, "MAX_LABELS_BYTES", 10)
     with pytest.raises(OperatorError):
         read(ROWS)
+
+
+def test_read_labels_refuses_two_columns_of_votes_that_only_a_later_row_shows(read):
+    with pytest.raises(UsageError, match="unclear which column"):
+        read("Proposal,Decision,My verdict\nprop-0006,approved,\nprop-0001,approved,reject")

@@ -101,3 +101,7 @@ def test_ambiguous_time_is_refused_with_the_cause(text, cause):
     for parse in (parse_time, parse_end_time, parse_future_time):
         with pytest.raises(UsageError, match=cause):
             parse(text, NOW)
+
+
+def test_time_is_read_with_the_age_that_is_printed_after_it():
+    assert parse_time("2026-01-31 14:00:00 UTC (4 s ago)", NOW) == parse_time("2026-01-31T14:00:00Z", NOW)

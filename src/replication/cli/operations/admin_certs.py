@@ -50,6 +50,8 @@ def renew(
         acp admin certs renew cluster/node-1 --ca-dir cluster --days 90
     """
     if ca.is_ca_dir(node_dir):
+        if ca_dir is not None and ca_dir.resolve() != node_dir.resolve():
+            reject_options(f"{node_dir} has its own CA", ca_dir=ca_dir)
         names = ca.renew_clients(node_dir, days or LEAF_DAYS, rotate_key=rotate_key)
         return CommandResult(
             {"node_dir": node_dir, "clients": names, "renewed": True}, messages=f"Renewed: {', '.join(names)}."

@@ -18,7 +18,7 @@ def require(condition: object, message: str) -> None:
         raise VerificationError(message)
 
 
-def read(raw: bytes, kind: type[T], prefix: str = "") -> T:
+def read(raw: bytes, kind: type[T], prefix: str = "", error_class: type[VerificationError] = VerificationError) -> T:
     """Decode one line of canonical JSON, ignoring the blanks around it.
 
     Raises:
@@ -27,4 +27,4 @@ def read(raw: bytes, kind: type[T], prefix: str = "") -> T:
     try:
         return decode(trim(raw), kind)
     except MalformedError as error:
-        raise VerificationError(f"{prefix}{error}") from error
+        raise error_class(f"{prefix}{error}") from error
