@@ -133,7 +133,7 @@ def test_dsse_envelope_verifies_with_independent_code(
     acp("propose", "escalate")
     file = tmp_path / "envelope.json"
     acp("proposal", "certificate", "prop-0001", "--format", "dsse", "-o", str(file))
-    assert main(["verify", str(file)]) == ExitCode.VERIFICATION
+    assert main(["verify", str(file)]) == ExitCode.OPERATOR
     assert "is a DSSE envelope" in capsys.readouterr().err
     envelope = json.loads(file.read_bytes())
     kind = envelope["payloadType"].encode()
