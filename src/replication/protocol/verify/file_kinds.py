@@ -33,7 +33,9 @@ VERDICT_PROOFS: Final = ProofKind(
 EPOCHS: Final = ProofKind("an epochs file", rb'"cluster":"\w*","proofs', b"epochs")
 PERMITS: Final = ProofKind("a file of permits", rb'"(certificate|charge_proof|excerpts|request)":', b"permit")
 _ENVELOPE: Final = ProofKind(
-    "a DSSE envelope for other tools (fetch the decision certificate without --format dsse)", rb'\s*"payload"', b""
+    "a DSSE envelope for other tools (fetch the decision certificate without --format dsse)",
+    rb'"index":|\s*"payload',
+    b"",
 )
 _CUT_START: Final = re.compile(rb'\{("[^,}]*|"cluster":"\w*",[^:]*)')
 
