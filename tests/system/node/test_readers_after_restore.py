@@ -85,7 +85,7 @@ def wait_for_readers(team: Team, client: Client, first: int) -> None:
         return streamed >= {(entry.sequence, entry.time_ms) for entry in tallies}
 
     wait_for(has_streamed, "the streamed decisions")
-    rows = [f"{entry.sequence}  {moment(entry.time_ms, '%m-%d %H:%M:%S UTC')}  tally" for entry in tallies]
+    rows = [f"{entry.sequence}  {moment(entry.time_ms)}  tally" for entry in tallies]
     wait_for(lambda: all(row in team.cluster.log("tail") for row in rows), "the followed entries")
 
 
