@@ -82,7 +82,7 @@ def _as_utf8(raw: bytes, path: object, error_class: type[OperatorError]) -> byte
     """Decode a file. A PEM file also loses its blank lines, which parsers take for the end of a header."""
     data = decode_text(raw, path, error_class).encode()
     is_pem = data.lstrip().startswith(b"-----BEGIN ")
-    return b"".join(filter(bytes.strip, data.splitlines(keepends=True))) if is_pem else data
+    return b"".join(line for line in data.splitlines(keepends=True) if line.strip()) if is_pem else data
 
 
 def read_binary(

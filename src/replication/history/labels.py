@@ -85,8 +85,8 @@ def _parse(text: str) -> Iterator[tuple[str, VoteLabel]]:
     columns = None
     for line, row in _rows(text, separator):
         words = [cell.strip().lower() for cell in row]
-        found = _find_columns(header, words)  # Any row can show that the layout is unclear.
-        columns = columns or found
+        layout = _find_columns(header, words)  # Any row can show that the layout is unclear.
+        columns = columns or layout
         if columns is None and _VOTES.keys().isdisjoint(words):
             header = words
         elif words != header:  # Files that were joined repeat it.
