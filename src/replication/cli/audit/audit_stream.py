@@ -134,7 +134,7 @@ class _Sink:
         if self.output is None:
             await stream_to_stdout(lines)
         else:
-            append_lines(self.output, lines)  # It opens the file anew, so log rotation can rename it.
+            append_lines(self.output, lines)  # It opens the file each time, so log rotation can rename it.
         if cursor != self.cursor:
             self.cursor = cursor
             self.save_cursor()
