@@ -10,5 +10,6 @@
 * `tasks`: the starting and canceling of background tasks.
 * `logs`, `metrics`: helpers for logging, and the declaration of metrics.
 * `addresses`, `names`, `times`: the syntax of addresses, identifiers and times.
+* `search`: what the words of a search match.
 * `host`: features of the operating system.
 """

@@ -22,7 +22,18 @@ from replication._util.http import connection_of
 from replication._util.listener import ANONYMOUS
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
 from replication.ui.console.context import Console, NotSignedInError
-from replication.ui.console.pages import activity, agents, audit, cluster, grants, inbox, limits, proposal, stop
+from replication.ui.console.pages import (
+    activity,
+    agents,
+    audit,
+    cluster,
+    grants,
+    inbox,
+    limits,
+    proposal,
+    stop,
+    verification,
+)
 
 MAX_PAGES_PER_USER: Final = 2
 """The number of pages that the console renders for one user at the same time."""
@@ -32,7 +43,7 @@ MAX_WAITING_PAGES: Final = 8
 
 def page_routes(console: Console) -> list[Route]:
     """Return the routes that require a signed-in user."""
-    pages = inbox, proposal, agents, stop, activity, grants, limits, cluster, audit
+    pages = inbox, proposal, agents, stop, activity, grants, limits, cluster, audit, verification
     return [route for page in pages for route in page.routes(console)]
 
 
