@@ -11,7 +11,6 @@ A search is a list of terms, and an item is found if it matches all of them. A t
 from __future__ import annotations
 
 import re
-import unicodedata
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -57,21 +56,20 @@ class Search:
     def __bool__(self) -> bool:
         return bool(self.text)
 
-    def matches(self, texts: Iterable[str], time_ms: int = 0) -> bool:
-        """Return whether an item with these texts matches every term. A time of 0 means that the item has none."""
+    def matches(self, texts: Iterable[str], time_ms: int = 0, later_ms: int = 0) -> bool:
+        """Return whether an item with these texts and up to two times matches every term. 0 stands for no time."""
         text = fold("\n".join(texts))
         return (
-            all(word in text for word in self.words)
+            all(map(text.__contains__, self.words))
             and all(proposal_id in text and re.search(f"{proposal_id}(?![0-9])", text) for proposal_id in self.ids)
-            and all(date in text or searchable_time(time_ms).startswith(date) for date in self.dates)
+            and all(date in text or _is_at(time_ms, date) or _is_at(later_ms, date) for date in self.dates)
         )
 
 
 def fold(text: str) -> str:
-    """Return the form in which texts are compared, which ignores case and the ways to encode an accent."""
-    return unicodedata.normalize("NFKC", text).casefold()
+    """Return the form in which texts are compared. It is not normalized, which takes quadratic time for some texts."""
+    return text.casefold()
 
 
-def searchable_time(time_ms: int) -> str:
-    """Return a time as a search names it, or an empty string for 0."""
-    return f"{datetime.fromtimestamp(min(time_ms, MAX_TIME_MS) // 1000, UTC):%Y-%m-%d %H:%M:%S}" if time_ms > 0 else ""
+def _is_at(time_ms: int, date: str) -> bool:
+    return 0 < time_ms <= MAX_TIME_MS and str(datetime.fromtimestamp(time_ms // 1000, UTC)).startswith(date)

@@ -371,6 +371,7 @@ class ProposalInfo(_message.Message):
     IS_SUPERSEDED_FIELD_NUMBER: _builtins.int
     IS_RELEASED_FIELD_NUMBER: _builtins.int
     EXCLUDED_APPROVER_FIELD_NUMBER: _builtins.int
+    IS_ENDED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """The ID of the proposal. IDs follow the order of the audit log: prop-0001, prop-0002, and so on."""
     proposer_id: _builtins.str
@@ -425,6 +426,8 @@ class ProposalInfo(_message.Message):
     """For an open or approved report of an incident: a release has ended its hold, or an open release would."""
     excluded_approver: _builtins.str
     """For an open proposal: the approver, as "@NAME", who has requested it and whose approval therefore does not count."""
+    is_ended: _builtins.bool
+    """For an approved grant: it was revoked or has expired, as of the newest block."""
     @_builtins.property
     def votes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VoteInfo]:
         """The committed votes. Lists include them only for open proposals."""
@@ -513,10 +516,11 @@ class ProposalInfo(_message.Message):
         is_superseded: _builtins.bool = ...,
         is_released: _builtins.bool = ...,
         excluded_approver: _builtins.str = ...,
+        is_ended: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["grant", b"grant", "restriction", b"restriction", "tally", b"tally"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "excluded_approver", b"excluded_approver", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_released", b"is_released", "is_stop", b"is_stop", "is_superseded", b"is_superseded", "late_votes", b"late_votes", "missing", b"missing", "proof", b"proof", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "approvals", b"approvals", "closes_ms", b"closes_ms", "created_ms", b"created_ms", "decided_ms", b"decided_ms", "decision", b"decision", "digest", b"digest", "ends", b"ends", "entry", b"entry", "evidence_json", b"evidence_json", "excluded_approver", b"excluded_approver", "expires_ms", b"expires_ms", "fixed_parts", b"fixed_parts", "grant", b"grant", "grant_offers", b"grant_offers", "id", b"id", "is_ended", b"is_ended", "is_released", b"is_released", "is_stop", b"is_stop", "is_superseded", b"is_superseded", "late_votes", b"late_votes", "missing", b"missing", "proof", b"proof", "proposer_id", b"proposer_id", "receipts", b"receipts", "remaining", b"remaining", "request_id", b"request_id", "requested_by", b"requested_by", "restriction", b"restriction", "seen", b"seen", "status", b"status", "tally", b"tally", "target", b"target", "tool", b"tool", "verdicts", b"verdicts", "votes", b"votes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1234,19 +1238,23 @@ class ListGrantsRequest(_message.Message):
 
     AFTER_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """The `next` of the previous page, or 0."""
     page_size: _builtins.int
     """The maximum number of grants, or 0 for the default."""
+    search: _builtins.str
+    """Words that each grant must contain in its agent, tool, argument, value, proposal ID or end date."""
     def __init__(
         self,
         *,
         after: _builtins.int = ...,
         page_size: _builtins.int = ...,
+        search: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "search", b"search"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1304,8 +1312,8 @@ Global___GetProposalRequest: _TypeAlias = GetProposalRequest  # noqa: Y015
 
 @_typing.final
 class ListProposalsRequest(_message.Message):
-    """A request for one page of proposals. Proposals are listed oldest first. With `before`, `agent`, `action` or
-    `decision`, the request is a search, which lists only decided proposals, newest first.
+    """A request for one page of proposals. Proposals are listed oldest first. With `before`, `agent`, `action`,
+    `decision` or `search`, the request is a search, which lists only decided proposals, newest first.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1318,6 +1326,7 @@ class ListProposalsRequest(_message.Message):
     AGENT_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     DECISION_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
     status: Global___ProposalStatus.ValueType
     """The status to filter by. Omit it to list all proposals, oldest first. A list of open proposals has the pending tool
     calls after all other proposals.
@@ -1342,6 +1351,11 @@ class ListProposalsRequest(_message.Message):
     """The action to filter by, such as "quarantine". Empty for all actions."""
     decision: _common_pb2.Decision.ValueType
     """The decision to filter by. Omit it for all decisions."""
+    search: _builtins.str
+    """Words that must all be part of a proposal's ID, names, evidence or reasons, in any case, up to 200 characters. A
+    date such as 2027-01-10 also matches the day of the proposal or of its decision in UTC. With the `status` OPEN, the
+    search lists open proposals instead of decided ones. Send this field only from protocol version 4 on.
+    """
     def __init__(
         self,
         *,
@@ -1353,10 +1367,11 @@ class ListProposalsRequest(_message.Message):
         agent: _builtins.str = ...,
         action: _builtins.str = ...,
         decision: _common_pb2.Decision.ValueType | None = ...,
+        search: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_decision", b"_decision", "_status", b"_status", "decision", b"decision", "status", b"status"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_decision", b"_decision", "_status", b"_status", "action", b"action", "after", b"after", "agent", b"agent", "before", b"before", "decision", b"decision", "page_size", b"page_size", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_decision", b"_decision", "_status", b"_status", "action", b"action", "after", b"after", "agent", b"agent", "before", b"before", "decision", b"decision", "page_size", b"page_size", "search", b"search", "status", b"status", "unconfirmed", b"unconfirmed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__decision: _TypeAlias = _typing.Literal["decision"]  # noqa: Y015
     _WhichOneofArgType__decision: _TypeAlias = _typing.Literal["_decision", b"_decision"]  # noqa: Y015
@@ -1562,6 +1577,8 @@ class HoldDetail(_message.Message):
     IS_AUTOMATIC_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     IS_EVIDENCE_MISSING_FIELD_NUMBER: _builtins.int
+    TYPED_REASONS_FIELD_NUMBER: _builtins.int
+    IS_FROM_GENESIS_FIELD_NUMBER: _builtins.int
     proposal_id: _builtins.str
     """The ID of the proposal that creates the hold."""
     action: Global___HoldAction.ValueType
@@ -1582,9 +1599,15 @@ class HoldDetail(_message.Message):
     """The first 300 characters of `reason` or `summary` in the evidence, or else of the evidence itself."""
     is_evidence_missing: _builtins.bool
     """Whether the node has erased the evidence or has not fetched it yet."""
+    is_from_genesis: _builtins.bool
+    """Whether the hold comes from the genesis file. `reason` then names its origin."""
     @_builtins.property
     def restriction(self) -> Global___Restriction:
         """For a restrict: the tools to deny and to review."""
+
+    @_builtins.property
+    def typed_reasons(self) -> _containers.RepeatedCompositeFieldContainer[Global___TypedReason]:
+        """The reasons that operators and approvers gave with their approvals. A list of agents has the first four."""
 
     def __init__(
         self,
@@ -1600,14 +1623,46 @@ class HoldDetail(_message.Message):
         is_automatic: _builtins.bool = ...,
         reason: _builtins.str = ...,
         is_evidence_missing: _builtins.bool = ...,
+        typed_reasons: _abc.Iterable[Global___TypedReason] | None = ...,
+        is_from_genesis: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["restriction", b"restriction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "is_automatic", b"is_automatic", "is_evidence_missing", b"is_evidence_missing", "pending", b"pending", "proposal_id", b"proposal_id", "proposer", b"proposer", "reason", b"reason", "requested_by", b"requested_by", "restriction", b"restriction", "since_ms", b"since_ms", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "is_automatic", b"is_automatic", "is_evidence_missing", b"is_evidence_missing", "is_from_genesis", b"is_from_genesis", "pending", b"pending", "proposal_id", b"proposal_id", "proposer", b"proposer", "reason", b"reason", "requested_by", b"requested_by", "restriction", b"restriction", "since_ms", b"since_ms", "target", b"target", "typed_reasons", b"typed_reasons"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HoldDetail: _TypeAlias = HoldDetail  # noqa: Y015
+
+@_typing.final
+class TypedReason(_message.Message):
+    """The reason that a person gave with an approval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    REQUESTED_BY_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    author: _builtins.str
+    """The voter, or the approver as "@name"."""
+    requested_by: _builtins.str
+    """The client that requested a voter's vote, as reported by the voter."""
+    text: _builtins.str
+    """The first 300 characters of the reason."""
+    def __init__(
+        self,
+        *,
+        author: _builtins.str = ...,
+        requested_by: _builtins.str = ...,
+        text: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "requested_by", b"requested_by", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TypedReason: _TypeAlias = TypedReason  # noqa: Y015
 
 @_typing.final
 class GetAgentRequest(_message.Message):

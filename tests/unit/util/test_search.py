@@ -5,7 +5,7 @@ import pytest
 from replication._util.search import MAX_SEARCH_LENGTH, Search
 from replication.errors import UsageError
 
-TEXTS = ("prop-1000", "crew/Researcher", "Order A-4711 for Straße 5, Cafe\u0301", "due 2030-05-06", "100%")
+TEXTS = ("prop-1000", "crew/Researcher", "Order A-4711 for Straße 5, CAFÉ", "due 2030-05-06", "100%")
 TIME_MS = 1_799_552_713_000  # 2027-01-10 03:45:13 UTC
 
 

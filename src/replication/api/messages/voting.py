@@ -9,6 +9,7 @@ from msgspec import Meta, Struct
 
 from replication._util.codec import Digest, Name, Number
 from replication._util.limits import MAX_TEXT
+from replication._util.search import MAX_SEARCH_LENGTH
 from replication.api.messages.agents import HoldInfo
 from replication.api.messages.audit import EntryInfo
 from replication.api.messages.common import Duration, PageSize, Request
@@ -209,6 +210,8 @@ class ProposalInfo(Struct, frozen=True):
     """
     is_released: bool = False
     """For an open or approved report of an incident: whether a release has ended its hold, or an open one would."""
+    is_ended: bool = False
+    """For an approved grant: whether it was revoked or has expired, as of the newest block."""
     excluded_approver: str = ""
     """For an open proposal: the `@name` of the approver who has requested it, if that voids their approval."""
     verified: bool = False
@@ -444,11 +447,12 @@ class ListProposalsRequest(Request[ProposalPage], frozen=True):
     agent: Text = ""
     action: Annotated[str, Meta(max_length=64)] = ""
     decision: Decision | None = None
+    search: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
 
     @property
     def is_search(self) -> bool:
-        """Whether the request is for decided proposals, newest first."""
-        return bool(self.before or self.agent or self.action or self.decision)
+        """Whether the request is for the proposals that match some filters, newest first."""
+        return bool(self.before or self.agent or self.action or self.decision or self.search)
 
 
 class WatchRequest(Request[EntryInfo], frozen=True):

@@ -21,6 +21,7 @@ What the handlers share:
 
 * `proposal_responses`, `cluster_responses`: build the responses.
 * `paging`, `idempotency`: the pages of a listing, and the retries of a write.
+* `searches`: the steps of a search for words in proposals.
 * `refused_credentials`: the credentials in a request that a node cannot mask.
 * `pinned_keys`: the client keys that may cast this node's vote.
 

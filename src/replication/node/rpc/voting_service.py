@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -17,7 +18,14 @@ from agent_consensus.formats.canonical import canonical_json
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, fold_name, is_family, lineage, looks_like_pattern
 from replication._util.codec import decode
 from replication._util.errors import MalformedError
-from replication._util.limits import INCIDENTS_VERSION, MASKS_VERSION, WIDE_HOLDS_VERSION, parse_proposal_id
+from replication._util.limits import (
+    DEFAULT_PAGE_SIZE,
+    INCIDENTS_VERSION,
+    MASKS_VERSION,
+    WIDE_HOLDS_VERSION,
+    parse_proposal_id,
+)
+from replication._util.search import Search
 from replication._util.times import host_time_ms
 from replication.api.evidence import mask_evidence
 from replication.api.incidents import NOT_ACTIVE, as_report, is_superseded_report
@@ -50,12 +58,14 @@ from replication.node.rpc.paging import read_page
 from replication.node.rpc.pinned_keys import PinnedKeys
 from replication.node.rpc.proposal_responses import open_proposals, past_votes, proposal_info
 from replication.node.rpc.refused_credentials import refuse_credential, refuse_token, require_masked
+from replication.node.rpc.searches import find_numbers
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.counters import expect_timeout
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.status import RpcReason, field_error
 from replication.node.storage.proofs import decision_certificate
-from replication.node.storage.proposal_index import ProposalRow
+from replication.node.storage.proposal_index import SEARCH_SPAN, ProposalRow
+from replication.node.storage.proposal_search import SearchScope
 from replication.node.storage.store import Store
 from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.ledger.quotas import from_reserve
@@ -77,9 +87,6 @@ from replication.protocol.schema.voting_rules import GRANT
 
 PROGRESS_SECONDS: Final = 2.0
 """The time for which an executor's call waits for its records to be committed."""
-
-SEARCH_SPAN: Final = 20_000
-"""The number of proposals that one search scans, so that its cost does not grow with the audit log."""
 
 _LITERAL: Final = "If one agent has exactly this name, pass --literal, or literal=True in a program"
 
@@ -424,21 +431,29 @@ class VoteService:
     async def list_proposals(self, request: ListProposalsRequest, _caller: Caller) -> ProposalPage:
         """Return a page of proposals, oldest first.
 
-        A search returns only finished proposals, newest first. A list of open proposals has the
-        pending tool calls last, so that a flood of them cannot push a proposed hold to a later page.
+        A search returns only finished proposals, newest first, unless it has words and asks for open ones. A list of
+        open proposals has the pending tool calls last, so that a flood of them cannot push a proposed hold to a later
+        page.
         """
         before = 0
+        is_open = bool(request.search) and request.status is ProposalStatus.OPEN
         if request.is_search:
-            if not request.before and (request.status or request.after or request.unconfirmed):
+            if not request.before and ((request.status and not is_open) or request.after or request.unconfirmed):
                 problem = "and the other filters find only decided proposals. Omit status, after and unconfirmed."
                 raise field_error("agent", problem)
             end = await self._driver.read(lambda store: store.state.proposals) + 1
             before = min(request.before or end, end)
-        lowest = max(0, before - SEARCH_SPAN)
+        lowest = 0 if is_open else max(0, before - SEARCH_SPAN)  # The voting rules limit the open proposals.
+        scope = SearchScope(is_open, request.agent, request.action, request.decision or "")
+        size = request.page_size or DEFAULT_PAGE_SIZE
+        search = Search.parse(request.search)
+        found = await find_numbers(self._driver, search, scope, range(lowest, before), size) if search else []
 
         def read(store: Store, after: int, count: int) -> list[tuple[int, ProposalInfo]]:
-            if request.is_search:
-                filters = {"agent": request.agent, "action": request.action, "decision": request.decision or ""}
+            if request.search:
+                rows = list(islice(filter(None, (store.proposals.row(item) for item in found if item < after)), count))
+            elif request.is_search:
+                filters = {"agent": scope.agent, "action": scope.action, "decision": scope.decision}
                 rows = store.proposals.search(range(lowest, after), count, **filters)
             elif request.status is ProposalStatus.OPEN and not request.unconfirmed:
                 return open_proposals(store, after, count)

@@ -13,6 +13,7 @@ What the store contains:
 What the node does with it:
 
 * `proofs`, `status_list_files`: build decision certificates, audit log exports and the signed status list.
+* `proposal_search`: finds the proposals that match the words of a search.
 * `scrubber`: verifies the whole database in the background.
 * `archives`, `archive_directory`: the compressed files that keep the blocks which a checkpoint has replaced.
 * `checkpoints`, `state_transfer`: compute a checkpoint, and install one from another node.

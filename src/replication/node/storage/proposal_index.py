@@ -41,6 +41,15 @@ INSERT_PROPOSAL: Final = "INSERT INTO proposals VALUES (?, ?, ?, ?, ?, ?, ?, ?, 
 
 ROW_COLUMNS: Final = "number, entry, tally, status, decision, reports"
 
+SEARCH_SPAN: Final = 20_000
+"""The number of proposals that one search scans, so that its cost does not grow with the audit log."""
+
+SEARCH_FILTER: Final = (
+    "number >= ? AND number < ? AND (? = '' OR instr(target || '/', ? || '/') = 1) AND ? IN ('', action) "
+    "AND ? IN ('', decision) AND NOT archived"
+)
+"""The SQL condition of a search. It takes a range of numbers, the agent twice, the action and the decision."""
+
 
 @dataclass(frozen=True, slots=True)
 class ProposalRow:
@@ -246,9 +255,8 @@ class ProposalIndex:
         `agent` also matches its sub-agents. An empty filter matches every proposal.
         """
         query = (
-            f"SELECT {ROW_COLUMNS} FROM proposals WHERE number >= ? AND number < ? AND status != 'open' "  # noqa: S608
-            "AND (? = '' OR instr(target || '/', ? || '/') = 1) AND ? IN ('', action) AND ? IN ('', decision) "
-            "AND NOT archived ORDER BY number DESC LIMIT ?"
+            f"SELECT {ROW_COLUMNS} FROM proposals WHERE status != 'open' AND {SEARCH_FILTER} "  # noqa: S608  # constants
+            "ORDER BY number DESC LIMIT ?"
         )
         rows = self._database.query(query, numbers.start, numbers.stop, agent, agent, action, decision, limit)
         return [read_row(columns) for columns in rows]

@@ -30,6 +30,7 @@ from replication.node.storage.database import Database
 from replication.node.storage.evidence import Disclosures
 from replication.node.storage.hard_state import HardState
 from replication.node.storage.proposal_index import INSERT_PROPOSAL, ProposalIndex, late_key, open_row
+from replication.node.storage.proposal_search import ProposalSearch
 from replication.node.storage.snapshots import Counts, Snapshot, snapshot_of
 from replication.node.storage.status_table import StatusTable, decode_item
 from replication.protocol.ledger.apply import apply_entry, replay_block
@@ -97,6 +98,7 @@ class Store:
         chain: The blocks and the audit entries.
         hard_state: What this voter has signed.
         proposals: The index of the proposals in `chain`.
+        search: The search for words in those proposals.
         status_table: The status list after the last written block.
         disclosures: The evidence of proposals.
     """
@@ -110,6 +112,7 @@ class Store:
         self.chain = StoredChain(self.database, self.disclosures, lambda: self.state)
         self.hard_state = HardState(self.database)
         self.proposals = ProposalIndex(self.database, self.chain, lambda: self.state)
+        self.search = ProposalSearch(self.database, self.chain, self.proposals, lambda: self.state)
         self.status_table = StatusTable(self.database)
         self.state: State = State.initial(genesis, self.proposals)
         self.counts = Counts()

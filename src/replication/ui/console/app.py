@@ -34,6 +34,7 @@ from replication.ui.console.pages import (
     stop,
     verification,
 )
+from replication.ui.console.problems import explain
 
 MAX_PAGES_PER_USER: Final = 2
 """The number of pages that the console renders for one user at the same time."""
@@ -122,6 +123,6 @@ async def _error_page(console: Console, request: Request, error: Exception) -> R
     if isinstance(error, HTTPException):
         return console.render(request, "problem.html", status_code=error.status_code, detail=error.detail)
     if isinstance(error, ConflictError | InvalidArgumentError | UsageError):
-        return console.render(request, "problem.html", status_code=409, detail=str(error))
+        return console.render(request, "problem.html", status_code=409, detail=explain(error))
     hint = "" if request.method == "GET" else " The request may still take effect. It is safe to repeat."
-    return console.render(request, "problem.html", status_code=503, detail=f"{error}{hint}")
+    return console.render(request, "problem.html", status_code=503, detail=explain(error), hint=hint)
