@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from fractions import Fraction
-from typing import Final, NamedTuple
+from typing import Final
 
 from replication.consensus.model import ACTION_FORM, is_action
 from replication.errors import InvalidConfigError, short_repr
@@ -54,42 +54,6 @@ def count_trust_domains(devices: Iterable[TrustDomains]) -> int:
     return count
 
 
-class GroupShortfall(NamedTuple):
-    """The approvals that a group must still give. With fewer `candidates` than `approvals`, it no longer can."""
-
-    approvals: int
-    candidates: tuple[str, ...]
-    lacks_domains: bool
-
-
-def group_shortfall(
-    needed: int,
-    required_domains: int,
-    approving: Sequence[TrustDomains],
-    remaining: Mapping[str, Sequence[TrustDomains]],
-) -> GroupShortfall:
-    """Return what a group lacks to have `needed` approvals from `required_domains` trust domains.
-
-    Args:
-        needed: The number of members that must approve.
-        required_domains: The number of trust domains that their keys must span.
-        approving: The key of each member that has approved.
-        remaining: The keys of each member that has not voted, by name.
-    """
-    covered = count_trust_domains(approving)
-    count = max(needed - len(approving), required_domains - covered, 0)
-    if count == required_domains - covered:  # Every remaining approval must add a trust domain.
-        remaining = {
-            name: keys
-            for name, keys in remaining.items()
-            if any(count_trust_domains([*approving, key]) > covered for key in keys)
-        }
-    at_best = count_trust_domains([*approving, *(key for keys in remaining.values() for key in keys)])
-    is_out_of_reach = len(remaining) >= count and at_best < required_domains
-    lacks_domains = covered < required_domains and required_domains > 1
-    return GroupShortfall(count, () if is_out_of_reach else tuple(remaining), lacks_domains)
-
-
 @dataclass(frozen=True, slots=True)
 class GroupRule:
     """A requirement that at least `approvals` members of a group approve."""
@@ -121,6 +85,49 @@ class Missing:
     count: int
     voters: tuple[str, ...]
     trust_domains: int = 0
+
+    @property
+    def is_possible(self) -> bool:
+        """Whether enough voters remain to meet the condition."""
+        return len(self.voters) >= self.count
+
+    def implies(self, other: Missing) -> bool:
+        """Return whether any approvals that meet this condition also meet another one."""
+        is_larger = self.count >= other.count and set(self.voters) <= set(other.voters)
+        # The approvals that two groups already have can come from different trust domains.
+        has_domains = self.condition == other.condition and self.trust_domains >= other.trust_domains
+        return is_larger and (has_domains or not other.trust_domains)
+
+
+def group_shortfall(
+    group: str,
+    needed: int,
+    required_domains: int,
+    approving: Sequence[TrustDomains],
+    remaining: Mapping[str, Sequence[TrustDomains]],
+) -> Missing:
+    """Return what a group lacks to have `needed` approvals from `required_domains` trust domains.
+
+    Args:
+        group: The name of the group.
+        needed: The number of members that must approve.
+        required_domains: The number of trust domains that their keys must span.
+        approving: The key of each member that has approved.
+        remaining: The keys of each member that has not voted, by name.
+    """
+    covered = count_trust_domains(approving)
+    count = max(needed - len(approving), required_domains - covered, 0)
+    uses_console = any(any(keys) for keys in (approving, *remaining.values()))
+    if count == required_domains - covered:  # Every remaining approval must add a trust domain.
+        remaining = {
+            name: keys
+            for name, keys in remaining.items()
+            if any(count_trust_domains([*approving, key]) > covered for key in keys)
+        }
+    at_best = count_trust_domains([*approving, *(key for keys in remaining.values() for key in keys)])
+    is_out_of_reach = len(remaining) >= count and at_best < required_domains
+    domains = required_domains if uses_console and covered < required_domains and required_domains > 1 else 0
+    return Missing(f"group {group}", count, () if is_out_of_reach else tuple(remaining), domains)
 
 
 @dataclass(frozen=True, slots=True)

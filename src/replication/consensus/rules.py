@@ -360,17 +360,39 @@ class Poll:
         approvals = self._approvals_to_come(outstanding, votes)
         if approvals:
             unmet.append(Missing("approvals", approvals, outstanding))
-        for rule in terms.groups:
-            names = [voter for voter in outstanding if voter in rule.voters]
+        return (*unmet, *self.missing_from_groups(devices or {}))
+
+    def missing_from_groups(self, devices: Mapping[str, Sequence[TrustDomains]]) -> list[Missing]:
+        """Return the part of `missing` that concerns the required groups."""
+        unmet = []
+        for rule in self.terms.groups:
+            names = [voter for voter in self._electorate.ids if voter in rule.voters and voter not in self.votes]
             names += sorted(rule.approvers.difference(self.approvers, self._electorate.ids))
-            remaining = {name: (devices or {}).get(name, [()]) for name in names}
-            approving = self._approvals_of(rule)
+            remaining = {name: devices.get(name, [()]) for name in names}
             domains = rule.required_domains(max_byzantine_faults(self._electorate.n))
-            count, candidates, lacks_domains = group_shortfall(rule.approvals, domains, approving, remaining)
-            is_relevant = lacks_domains and any(any(keys) for keys in (approving, *remaining.values()))
-            if count:
-                unmet.append(Missing(f"group {rule.group}", count, candidates, domains if is_relevant else 0))
-        return tuple(unmet)
+            unmet.append(group_shortfall(rule.group, rule.approvals, domains, self._approvals_of(rule), remaining))
+        return [group for group in unmet if group.count]
+
+    def approvals_to_pass(self, candidates: Sequence[str], *, at_once: bool) -> Missing:
+        """Return the fewest approvals that meet the quorum and the threshold, and the voters of whom any so many do.
+
+        Args:
+            candidates: The voters that have not voted, and can approve.
+            at_once: Whether the poll must also be `settled`. Otherwise it passes only if no further vote is cast.
+        """
+        weights = self._electorate.scaled
+        outstanding = self._electorate.scaled_total - sum(self._weights.values())
+        ranked = sorted(candidates, key=lambda voter: -weights[voter])
+
+        def suffice(voters: Sequence[str]) -> bool:
+            weight = sum(weights[voter] for voter in voters)
+            has_quorum = self._heads[_APPROVE] + self._heads[_REJECT] + len(voters) >= self.terms.quorum_required
+            return has_quorum and self._approves(len(voters), weight, outstanding - weight if at_once else 0)
+
+        count = next((count for count in range(len(ranked) + 1) if suffice(ranked[:count])), len(ranked) + 1)
+        # If the lightest voters of a set suffice, any others in it do too.
+        end = max((end for end in range(count, len(ranked) + 1) if suffice(ranked[end - count : end])), default=0)
+        return Missing("approvals", count, tuple(voter for voter in candidates if voter in ranked[:end]))
 
     def _approvals_to_come(self, outstanding: tuple[str, ...], votes: int) -> int:
         """Return the smallest number of additional approvals with which the proposal could pass.

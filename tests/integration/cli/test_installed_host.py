@@ -221,7 +221,7 @@ def test_issuer_commands_read_root_key_only_in_child_process(tmp_path: Path, mon
 def test_invite_warns_and_casts_no_vote_that_blocks_a_group(warnings: list[str], tmp_path: Path) -> None:
     device = DeviceSigned.by(SigningKey.generate(), Device("0" * 64, "anna", "phone", "https://console"))
     with patch.multiple(
-        admin_invite, ConnectionOptions=DEFAULT, vote=DEFAULT, check_change=lambda *_: (None, [*warnings])
+        admin_invite, ConnectionOptions=DEFAULT, vote=DEFAULT, check_change=lambda *_: [*warnings]
     ) as mocks:
         assert (warnings or ["anna is in no group"])[0] in admin_invite._enroll(tmp_path, device)[1]
     assert mocks["vote"].called == (not warnings)

@@ -1,19 +1,14 @@
-"""Tests for status text and doctor findings about approvers."""
+"""Tests for doctor findings about approvers."""
 
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 from tests.unit.admin.test_doctor import NODES, observations, only_finding, status, statuses_with
-from tests.unit.ui.test_notification_messages import OPEN
 
 from replication._util.limits import PROTOCOL_VERSION
 from replication.admin.doctor.checks import diagnose
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo, FollowedGroup, PinnedKey
-from replication.api.messages.voting import ApprovalInfo
-from replication.consensus.model import VoteValue
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.text.status import describe_awaited_approvals
 
 
 @pytest.mark.parametrize(("keys", "voters"), [("abcd", ""), ("abac", "node-1, node-3")])
@@ -37,43 +32,11 @@ def approver(name: str, *trust_domains: str) -> ApproverInfo:
     return ApproverInfo(name, (DeviceInfo(b"", "phone", trust_domains),), 1, ("oncall",))
 
 
-@pytest.mark.parametrize(
-    ("needed", "votes", "expected"),
-    [
-        (2, "", "needs 2 more approvals from @anna, @bob or @carl, to cover 2 trust domains"),
-        (2, "+anna", "needs 1 more approval from @carl, to cover"),
-        (2, "+anna +bob", "needs 1 more approval from @carl, to cover"),
-        (2, "+anna -carl", "too few approvers or trust domains remain"),
-        (2, "-carl", "too few approvers or trust domains remain"),
-        (3, "+anna +carl", "needs 1 more approval from @bob."),
-        (2, "+anna +carl", ""),
-    ],
-)
-def test_approver_status_names_the_approvers_that_nodes_wait_for(needed: int, votes: str, expected: str) -> None:
-    approvers = [approver("anna", "https://one"), approver("bob", "https://one"), approver("carl", "https://two")]
-    values = {"+": VoteValue.APPROVE, "-": VoteValue.REJECT}
-    approvals = tuple(ApprovalInfo(vote[1:], values[vote[0]], "", 0, b"", 1) for vote in votes.split())
-    approver_policies = dict.fromkeys(("m1", "m2"), ApproverPolicy(FollowedGroup("oncall", needed, 2))) | {
-        "m3": ApproverPolicy(FollowedGroup("fabricated", 1, 1))
-    }
-    text = describe_awaited_approvals(replace(OPEN, approvals=approvals), approver_policies, approvers, 1)
-    assert text.startswith(f"Group oncall decides for m1, m2: {expected}") if expected else not text
-    assert "fabricated" not in text
-    assert not describe_awaited_approvals(replace(OPEN, action="governance"), approver_policies, approvers, 1)
-
-
 def test_doctor_warns_if_approver_group_has_only_one_trust_domain() -> None:
     statuses = statuses_with("node-2", approver_policy=ApproverPolicy(FollowedGroup("oncall", 2, 2)))
     approvers = [approver("anna", "https://one"), approver("bob", "https://one")]
     assert "requires 2 trust domains" in only_finding(observations(statuses, approvers=approvers))[2]
     assert diagnose(observations(statuses, approvers=[*approvers, approver("carl")])) == []
-
-
-def test_approver_status_after_a_veto_asks_for_no_more_approvals() -> None:
-    proposal = replace(OPEN, approvals=(ApprovalInfo("bob", VoteValue.REJECT, "", 0, b"", 1),))
-    approvers = [approver(name) for name in ("anna", "bob", "carl")]
-    text = describe_awaited_approvals(proposal, {"m1": ApproverPolicy(FollowedGroup("oncall", 2, 1))}, approvers, 1)
-    assert "vetoed by @bob" in text
 
 
 def test_doctor_warns_if_approver_group_does_not_exist() -> None:

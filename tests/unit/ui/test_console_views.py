@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication.api.messages.cluster import ExecutorInfo, Membership, VoterInfo
 from replication.api.messages.voting import (
@@ -18,8 +19,10 @@ from replication.api.messages.voting import (
 )
 from replication.consensus.approval import ApprovalRules
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
+from replication.policy.needs import Deciders
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules
+from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console import views
 from replication.ui.console.cache import SubmittedVote
 from replication.ui.text.status import execution_status, outcome_at_deadline, result_label
@@ -45,8 +48,12 @@ def decided(decision: Decision, **more: Any) -> ProposalInfo:
     return replace(OPEN, **{**facts, **more})
 
 
+pytestmark = pytest.mark.usefixtures("fast_signatures")
+
+
 def steps(proposal: ProposalInfo, submitted_vote: SubmittedVote | None = None) -> list[str]:
-    return [f"{step.name} {step.state}" for step in views.steps(proposal, "node-2", submitted_vote, VOTERS)]
+    deciders = Deciders(EpochChain(LedgerBuilder().genesis), VOTERS)
+    return [f"{step.name} {step.state}" for step in views.steps(proposal, "node-2", submitted_vote, deciders)]
 
 
 def test_approved_tool_call_is_never_shown_as_executed() -> None:
@@ -114,16 +121,7 @@ def test_console_shows_expected_outcome_of_open_proposal() -> None:
     contested = replace(OPEN, missing=(), votes=(replace(OWN_VOTE, voter_id="node-1"),))
     assert outcome_at_deadline(contested) == "Without more votes, the proposal will be approved."
     assert (
-        views.describe_deciders(contested, "node-2", VOTERS, ClusterRules())
-        == "Only node-2 (you) can still change the outcome."
-    )
-    assert (
-        views.describe_deciders(contested, "", VOTERS, ClusterRules(allow_vote_change=True))
-        == "Any voter can still change the outcome."
-    )
-    assert (
         outcome_at_deadline(OPEN)
         == outcome_at_deadline(replace(contested, closes_ms=0))
         == "Without more votes, the proposal will not be approved."
     )
-    assert views.describe_deciders(OPEN, "node", VOTERS, ClusterRules()) == "Needs 1 more approval from node-2."

@@ -12,7 +12,6 @@ from replication.api.messages.voting import (
     ProposalInfo,
     ReceiptInfo,
     TallyInfo,
-    UnmetCondition,
     VoteInfo,
 )
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
@@ -25,7 +24,6 @@ from replication.ui.text.status import (
     execution_status,
     is_executed,
     no_quorum_reason,
-    outlook,
     receipt_signer,
     result_label,
 )
@@ -53,44 +51,6 @@ def approved(*receipts: ReceiptInfo, executed: bool = False) -> ProposalInfo:
 
 def receipt(signer: str, outcome: str) -> ReceiptInfo:
     return ReceiptInfo(signer, ExecutionOutcome(outcome), "", 1, 1)
-
-
-@pytest.mark.parametrize(
-    ("missing", "expected"),
-    [
-        ((), "will be approved when the vote closes in 41 s; node-4 can still change the outcome"),
-        (
-            (UnmetCondition("approvals", 1, ("node-3", "node-4")), UnmetCondition("quorum", 1, ("node-3", "node-4"))),
-            "needs 1 more approval from node-3 or node-4; the vote closes in 41 s",
-        ),
-        (
-            (UnmetCondition("quorum", 2, ("node-2", "node-3", "node-4")),),
-            "needs 2 more votes for or against from node-2, node-3 or node-4; the vote closes in 41 s",
-        ),
-        (
-            (UnmetCondition("quorum", 3, NODES), UnmetCondition("approvals", 2, NODES)),
-            "needs 3 more votes, 2 of them approving, from node-1, node-2, node-3 or node-4; the vote closes in 41 s",
-        ),
-        (
-            (UnmetCondition("approvals", 1, ("node-4",)), UnmetCondition("group approvers", 1, ("node-4",))),
-            "needs 1 more approval from node-4 and 1 approval from group approvers (node-4); the vote closes in 41 s",
-        ),
-        ((UnmetCondition("approvals", 2, ("node-4",)),), "can no longer be approved; the vote closes in 41 s"),
-    ],
-)
-def test_status_text_of_open_proposal_lists_missing_votes_and_deadline(
-    missing: tuple[UnmetCondition, ...], expected: str
-) -> None:
-    assert outlook(proposal("node-1", "node-2", "node-3", missing=missing), NOW_MS, WITHOUT) == expected
-
-
-def test_status_text_predicts_no_approval_when_proposal_expires_first() -> None:
-    unlimited = proposal("node-1", "node-2", "node-3", closes_ms=0, expires_ms=NOW_MS + 60_000)
-    expected = "will not be approved when it expires in {}; node-4 can still change the outcome"
-    assert outlook(unlimited, NOW_MS, WITHOUT) == expected.format("1 min")
-    void = replace(unlimited, closes_ms=NOW_MS + 9_000, expires_ms=NOW_MS + 5_000)
-    assert outlook(void, NOW_MS, WITHOUT) == expected.format("5 s")
-    assert outlook(approved(), NOW_MS, WITHOUT) == ""
 
 
 @pytest.mark.parametrize(

@@ -31,7 +31,6 @@ from replication.protocol.ledger.admission import split_evidence
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal
-from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.holds import holds_ended_when_proposed
 
 CONCURRENT_READS: Final = 16
@@ -90,8 +89,8 @@ class PastProposals:
         self._faulty_since = {item.id: item.equivocation_entry for item in client.voters().voters if item.faulty}
         by_target = group_by_key((item.target, item) for item in listed if item.action in STATUS_ACTIONS)
         for proposal in proposals:
-            made_in = _epoch_at(epochs, proposal.entry)
-            decided_in = _epoch_at(epochs, proposal.tally.entry) if proposal.tally else epochs.latest
+            made_in = epochs.at_entry(proposal.entry)
+            decided_in = epochs.at_entry(proposal.tally.entry) if proposal.tally else epochs.latest
             self._proposals.append((proposal, made_in, decided_in))
             for voter in decided_in.ids if self.replaces_all else [self.voter]:
                 policy_input = _policy_input(proposal, voter, made_in, by_target.get(proposal.target, []))
@@ -170,11 +169,6 @@ class PastProposals:
         yield f"Replayed {replayed}. If {voters} ran the policy, {pluralize(changed, 'decision')} would change."
         for reason, count in self.skipped.items():
             yield f"Not replayed: {pluralize(count, 'proposal')} {_REASONS[reason]}."
-
-
-def _epoch_at(epochs: EpochChain, sequence: int) -> Epoch:
-    """Return the epoch of an audit entry."""
-    return epochs.epochs[sum(end.size <= sequence for end in epochs.ends)]
 
 
 def _policy_input(proposal: ProposalInfo, voter: str, epoch: Epoch, on_target: Sequence[ProposalInfo]) -> ProposalInput:

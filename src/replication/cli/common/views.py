@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from fractions import Fraction
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import TYPE_CHECKING
@@ -18,21 +18,20 @@ from typing import TYPE_CHECKING
 from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
 from replication._util.limits import truncate_text
-from replication._util.plural import pluralize
 from replication._util.times import host_time_ms
 from replication.api.client import Client
-from replication.api.messages.cluster import ApproverPolicy, Membership, approver_policies
-from replication.api.messages.voting import ProposalInfo, TallyInfo
+from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, Membership, approver_policies
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.output import Verbatim, pairs, table
-from replication.consensus.model import VoteValue
-from replication.consensus.rules import approvals_required
-from replication.protocol.verify.epochs import EpochChain
+from replication.errors import RemoteError, ResponseError
+from replication.policy.needs import Deciders
 from replication.ui.text import status
 from replication.ui.text.calls import ProposedCall, render_agent, render_call
 from replication.ui.text.describe import describe_proposal
 from replication.ui.text.findings import ShownFindings, proposal_findings
 from replication.ui.text.holds import ended_holds, hold_line
 from replication.ui.text.labels import label, word_for
+from replication.ui.text.votes import describe_followed, describe_needs, describe_tally, outlook
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -44,13 +43,11 @@ SURVEY_SECONDS = 1.0
 """The time that each node gets to report which group of approvers it follows."""
 
 
-def _proposal_fields(
-    proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
-) -> dict[str, object]:
+def _proposal_fields(proposal: ProposalInfo, deciders: Deciders) -> dict[str, object]:
     """Return the labeled fields that `acp show` prints. Fields with empty values are omitted when rendering."""
     tally = proposal.tally
     is_open = not proposal.decided
-    description = describe_proposal(proposal, epochs)
+    description = describe_proposal(proposal, deciders.epochs)
     evidence = status.missing_evidence_reason(proposal) if proposal.evidence is None else proposal.evidence
     return {
         "proposal": proposal.id,
@@ -66,10 +63,11 @@ def _proposal_fields(
         "result": label("pending") if is_open else f"{label(status.state(proposal))}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
         "reason": "" if tally is None else status.no_quorum_reason(tally),
-        "tally": "" if tally is None else _format_tally(proposal, tally, membership),
-        "progress": status.outlook(proposal, host_time_ms(), membership),
+        "tally": describe_tally(proposal, deciders),
+        "progress": outlook(proposal, deciders, host_time_ms()),
         "at deadline": status.outcome_at_deadline(proposal) if is_open else "",
-        "executed": status.execution_status(proposal, membership),
+        "executed": status.execution_status(proposal, deciders.membership),
+        "approvers": describe_followed(proposal, deciders),
     }
 
 
@@ -81,15 +79,21 @@ def call_fields(call: ProposedCall) -> dict[str, object]:
     return fields | {name: Verbatim([text]) for name, text in call.fields.items()}
 
 
-def awaited_approvals(client: Client, proposal: ProposalInfo) -> str:
-    """Describe the human approvals that the nodes wait for. Return "" if no node follows approvers.
+def read_deciders(client: Client, membership: Membership | None, *proposals: ProposalInfo) -> Deciders:
+    """Read who decides some proposals. `membership` is read too if it is None.
 
-    A voter *follows* a group of approvers if it waits for their votes on whatever its policy leaves undecided.
+    The command may have just written, so a failed read only makes the description less complete.
     """
-    if proposal.decided or not (policies := survey_policies(client)):
-        return ""
-    max_faulty = client.epoch_chain().latest.max_faulty
-    return status.describe_awaited_approvals(proposal, policies, client.approvers(), max_faulty)
+    epochs, policies = client.epoch_chain(), {}
+    approvers: Sequence[ApproverInfo] = ()
+    is_open = not all(item.decided for item in proposals)
+    with suppress(RemoteError, ResponseError):
+        membership = membership or (client.voters() if is_open else None)
+        if (membership and membership.epoch > epochs.latest.number) or any(item.kind.is_change for item in proposals):
+            client.epoch()
+        if is_open and epochs.latest.rules.approval.groups:
+            policies, approvers = survey_policies(client), client.approvers()
+    return Deciders(epochs, membership or Membership(0, 0, ()), policies, approvers)
 
 
 def survey_policies(client: Client) -> dict[str, ApproverPolicy]:
@@ -98,19 +102,11 @@ def survey_policies(client: Client) -> dict[str, ApproverPolicy]:
 
 
 def render_proposal(
-    proposal: ProposalInfo,
-    membership: Membership,
-    epochs: EpochChain | None = None,
-    followers: str = "",
-    failures: Mapping[str, str] = MappingProxyType({}),
+    proposal: ProposalInfo, deciders: Deciders, failures: Mapping[str, str] = MappingProxyType({})
 ) -> list[RenderableType]:
-    """Render a proposal with its fields, votes and receipts.
-
-    `followers` describes the approver votes that nodes with the approvers policy are waiting for. `failures` is the
-    result of `failed_votes`.
-    """
-    lines = {**_proposal_fields(proposal, membership, epochs), "approvers": followers}
-    lines["unverified"] = _unverified(proposal, membership)
+    """Render a proposal with its fields, votes and receipts. `failures` is the result of `failed_votes`."""
+    membership = deciders.membership
+    lines = {**_proposal_fields(proposal, deciders), "unverified": _unverified(proposal, membership)}
     word = partial(word_for, proposal.action)
     not_voted = [voter.id for voter in membership.voters if proposal.vote_of(voter.id) is None]
     votes = [
@@ -156,8 +152,8 @@ def _unverified(proposal: ProposalInfo, membership: Membership) -> str:
     return "" if membership.verified else "whether there are further votes or receipts. A certificate proves the rest"
 
 
-def render_review(proposal: ProposalInfo, followers: str = "") -> list[RenderableType]:
-    """Render what an approver needs to decide on an open call or grant. `followers` is as in `render_proposal`."""
+def render_review(proposal: ProposalInfo, deciders: Deciders) -> list[RenderableType]:
+    """Render what an approver needs to decide on an open call or grant."""
     description = describe_proposal(proposal)
     votes = [(f"@{item.approver}", item.value, item.reason) for item in proposal.approvals]
     votes += [(item.voter_id, item.value, item.reason) for item in proposal.votes]
@@ -171,7 +167,8 @@ def render_review(proposal: ProposalInfo, followers: str = "") -> list[Renderabl
         ),
         "proposed by": status.on_behalf(proposal.proposer_id, proposal.requested_by) if proposal.grant else "",
         "reasons": [f"{item.voter_id}: {item.reason}" for item in unexplained],
-        "approvers": followers,
+        "progress": describe_needs(proposal, deciders),
+        "approvers": describe_followed(proposal, deciders),
     }
     rows = ((name, label(word_for(proposal.action, value)), reason) for name, value, reason in votes)
     return [
@@ -195,32 +192,23 @@ def finding_sections(sections: Sequence[ShownFindings]) -> Iterator[RenderableTy
         yield Verbatim(concat("  ", line) for line in (*quoted, *lines))
 
 
-def describe_update(
-    operation: str, proposal: ProposalInfo, membership: Membership, epochs: EpochChain | None = None
-) -> list[str]:
-    """Return the two lines that confirm a change to a proposal: the operation and the proposal's new state."""
+def describe_update(operation: str, proposal: ProposalInfo, deciders: Deciders) -> list[str]:
+    """Return the lines that confirm a change to a proposal: the operation and the proposal's new state."""
     decided = f"is decided: {label(word_for(proposal.action, proposal.decision)).lower()}"
-    state = status.outlook(proposal, host_time_ms(), membership) or decided
-    receipt = status.execution_status(proposal, membership)
+    state = outlook(proposal, deciders, host_time_ms()) or decided
+    receipt = status.execution_status(proposal, deciders.membership)
     return [
-        concat(operation, ": ", describe_proposal(proposal, epochs).headline),
+        concat(operation, ": ", describe_proposal(proposal, deciders.epochs).headline),
         f"{proposal.id} {state}{'' if proposal.verified else ' (unverified)'}.{receipt and f' Executed: {receipt}.'}",
+        *filter(None, [describe_followed(proposal, deciders)]),
     ]
 
 
-def epochs_for(client: Client, *proposals: ProposalInfo) -> EpochChain | None:
-    """Return the verified epochs, which show what a governance proposal changes, or None if they are not needed."""
-    if all(not proposal.kind.is_change for proposal in proposals):
-        return None
-    client.epoch()
-    return client.epoch_chain()
-
-
-def inbox_row(proposal: ProposalInfo, epochs: EpochChain | None) -> tuple[object, ...]:
+def inbox_row(proposal: ProposalInfo, deciders: Deciders) -> tuple[object, ...]:
     """Return a row of `acp proposal list --open`: the proposal ID, the remaining time and the missing votes."""
     summary = [
-        describe_proposal(proposal, epochs).headline,
-        f"{_format_votes(proposal)} {status.describe_missing(proposal)}".strip(),
+        describe_proposal(proposal, deciders.epochs).headline,
+        f"{_format_votes(proposal)} {describe_needs(proposal, deciders)}".strip(),
     ]
     return proposal.id, status.duration(proposal.ends_ms - host_time_ms()), summary
 
@@ -247,28 +235,3 @@ def _format_votes(proposal: ProposalInfo) -> str:
     parts = [f"{count} {value}" for value, count in sorted(counts.items())]
     parts += [f"@{item.approver} votes {word_for(proposal.action, item.value)}" for item in proposal.approvals]
     return ", ".join(parts) + "." if parts else ""
-
-
-def _format_tally(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """Describe the tally and the requirements for approval in one line."""
-    critical = " because the action is critical" if tally.is_critical else ""
-    share = tally.threshold_used if Fraction(tally.threshold_used) > Fraction(1, 2) else "a majority"
-    weighed = " by weight" if len({voter.weight for voter in membership.voters}) > 1 else ""
-    least = approvals_required(tally.is_critical, tally.total_voters)
-    floor = f" (at least {least})" if weighed or tally.is_critical else ""  # otherwise implied by the majority
-    approve, reject = (word_for(proposal.action, value) for value in ("approve", "reject"))
-    return (
-        f"{tally.approve_count} {approve}, {tally.reject_count} {reject}, {tally.abstain_count} abstain of "
-        f"{tally.total_voters}{_proposer_note(proposal, tally, membership)}; requires "
-        f"{pluralize(tally.quorum_required, 'vote')} for or against, with {share}{weighed} in "
-        f"favor{floor}{critical}"
-    )
-
-
-def _proposer_note(proposal: ProposalInfo, tally: TallyInfo, membership: Membership) -> str:
-    """Return a note if the voting rules counted the proposer as abstaining, or else an empty string."""
-    faulty = {voter.id for voter in membership.voters if voter.faulty}
-    abstaining = sum(vote.value is VoteValue.ABSTAIN or vote.voter_id in faulty for vote in proposal.votes)
-    if tally.abstain_count <= abstaining:
-        return ""
-    return f" (the proposer, {proposal.proposer_id}, counts as abstaining)"

@@ -41,6 +41,7 @@ from replication.ui.text.describe import MAX_HEADLINE_ARGUMENTS, describe_propos
 from replication.ui.text.grants import GRANT_EFFECT, format_end, grant_scope, open_proposal_for, parse_end
 from replication.ui.text.labels import label, word_for
 from replication.ui.text.status import has_chosen
+from replication.ui.text.votes import describe_followed, describe_needs
 
 POLL_SECONDS: Final = 0.1
 
@@ -192,7 +193,7 @@ class _ReviewSession:
 
     def _confirm(self, proposal: ProposalInfo) -> bool:
         grants = list(self._requested_grants(proposal))
-        note(*views.render_review(proposal, views.awaited_approvals(self.client, proposal)), "")
+        note(*views.render_review(proposal, views.read_deciders(self.client, None, proposal)), "")
         if grants:
             lines = (concat(f"  until {format_end(grant.ends_ms)}: ", grant_scope(grant)) for grant in grants)
             note("You also grant:", Verbatim(lines))
@@ -233,10 +234,9 @@ class _ReviewSession:
             description.headline if call is None else render_call(call.tool, call.arguments, MAX_HEADLINE_ARGUMENTS)
         )
         proposal = self.decider.vote(proposal, self.choice, self.reason)
-        awaited = ""
+        deciders = views.read_deciders(self.client, None, proposal)
         with suppress(ReplicationError):  # The vote is cast, so do not report a failure.
-            awaited = views.awaited_approvals(self.client, proposal)
-            if proposal.approvals and (self.choice == "reject" or not awaited):
+            if proposal.approvals and (self.choice == "reject" or not describe_followed(proposal, deciders)):
                 proposal = self._wait_for_voters(proposal)
         names = ", ".join(name for name in self.decider.names if has_chosen(proposal, name, self.choice))
         note(concat(f"{names} voted {word_for(proposal.action, self.choice)} on {proposal.id}: ", subject))
@@ -244,7 +244,8 @@ class _ReviewSession:
             cause = proposal.tally and status.no_quorum_reason(proposal.tally)
             note(f"{proposal.id} is decided: {label(status.state(proposal)).lower()}{f' ({cause})' if cause else ''}.")
         else:
-            note(f"{proposal.id} is still pending. {awaited or status.describe_missing(proposal)}")
+            needs = describe_needs(proposal, deciders), describe_followed(proposal, deciders)
+            note(f"{proposal.id} is still pending. {' '.join(needs)}".strip())
         return proposal
 
     def _wait_for_voters(self, proposal: ProposalInfo) -> ProposalInfo:

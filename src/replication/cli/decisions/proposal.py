@@ -125,7 +125,7 @@ def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str, *, is
         client.get_proposal(item.id) if item.kind is ProposalKind.CALL else item
         for item in proposals[:MAX_LISTED_PROPOSALS]
     ]
-    epochs = views.epochs_for(client, *shown)
+    deciders = views.read_deciders(client, None, *shown)
     first = proposals[0]
     command = f"acp approve {first.id}{flags}" if first.tool else f"acp vote {first.id} approve{flags}"
     node_flag = "" if own_id or first.tool else " --node ID"
@@ -139,7 +139,7 @@ def _list_open(client: Client, listed: Iterable[ProposalInfo], flags: str, *, is
         hints.append(f"{len(proposals) - len(shown)} more not shown:  acp proposal list{flags}")
     return CommandResult(
         [_list_item(item) for item in proposals],
-        table("", ("proposal", "time left", "summary"), (views.inbox_row(item, epochs) for item in shown)),
+        table("", ("proposal", "time left", "summary"), (views.inbox_row(item, deciders) for item in shown)),
         messages=hints,
     )
 
@@ -166,8 +166,9 @@ def close(options: ConnectionOptions, proposal_id: ProposalArgument) -> CommandR
     with options.open(signs=True) as client:
         membership = client.voters()
         proposal = client.close_proposal(proposal_id, node=options.node)
+        deciders = views.read_deciders(client, membership, proposal)
     return CommandResult(
-        proposal, messages=views.describe_update(f"Closed voting on {proposal.id}", proposal, membership)
+        proposal, messages=views.describe_update(f"Closed voting on {proposal.id}", proposal, deciders)
     )
 
 

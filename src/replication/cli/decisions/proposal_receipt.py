@@ -66,4 +66,4 @@ def receipt(
                 proven.cluster, membership.epoch, proven.digest, outcome, mask_reason(detail), executed_ms
             )
             proposal = client.report_execution(Signed.by(name, key, unsigned))
-    return CommandResult(proposal, *views.render_proposal(proposal, membership))
+        return CommandResult(proposal, *views.render_proposal(proposal, views.read_deciders(client, membership)))

@@ -44,7 +44,8 @@ from replication.cli.common.output import CommandResult, is_stdout_terminal, not
 from replication.consensus.holds import HOLD_ACTIONS, RELEASE
 from replication.errors import CallerError, ReplicationError, UsageError
 from replication.ui.text.holds import name_notes, release_warnings, status_note, summarize
-from replication.ui.text.status import is_executed, outlook
+from replication.ui.text.status import is_executed
+from replication.ui.text.votes import outlook
 
 POLL_SECONDS: Final = 1.0
 MAX_EVIDENCE_FILE_BYTES: Final = 64 * MAX_EVIDENCE_BYTES
@@ -171,30 +172,32 @@ def propose(
     earlier = client.summary().total_proposals if incident else 0
     # Read the membership first. An error after the write would wrongly suggest that the proposal failed.
     membership = client.voters()
-    with ThreadPoolExecutor(1) as pool:  # `before_wait` runs in the client's thread, so it cannot call the client.
-        check_name = cache(partial(pool.submit, _note_other_names, client, action, target))
-        proposal = submit_proposal(
-            client,
-            action,
-            target,
-            content,
-            wait=wait,
-            before_wait=check_name,
-            literal=literal,
-            request_id=request_id,
-            seen=seen,
-            incident=incident,
-            deny=deny or (),
-            review=review or (),
-            **durations,
-        )
-        check_name().result()
+    check_name = cache(partial(_note_other_names, client, action, target))
+    proposal = submit_proposal(
+        client,
+        membership,
+        action,
+        target,
+        content,
+        wait=wait,
+        before_wait=check_name,
+        literal=literal,
+        request_id=request_id,
+        seen=seen,
+        incident=incident,
+        deny=deny or (),
+        review=review or (),
+        **durations,
+    )
+    check_name()
     proposal = wait_for_receipt(client, proposal, membership)
     is_own = not incident or (
         parse_proposal_id(proposal.id) > earlier and proposal.evidence == mask_evidence(action, content or {})
     )
     verb = "Created" if is_own else "Joined"
-    messages = views.describe_update(f"{verb} {proposal.id}", proposal, membership)
+    messages = views.describe_update(
+        f"{verb} {proposal.id}", proposal, views.read_deciders(client, membership, proposal)
+    )
     messages += describe_agent_status(client, proposal)
     if deny or review:
         from replication.cli.decisions.unmatched_patterns import unmatched_patterns
@@ -261,15 +264,21 @@ def describe_agent_status(client: Client, proposal: ProposalInfo) -> list[str]:
 
 
 def submit_proposal(
-    client: Client, *arguments: Any, wait: bool, before_wait: Callable[[], object] = lambda: None, **options: Any
+    client: Client,
+    membership: Membership,
+    *arguments: Any,
+    wait: bool,
+    before_wait: Callable[[], object] = lambda: None,
+    **options: Any,
 ) -> ProposalInfo:
     """Create a proposal and return it. With `wait`, print what it waits for, and block until it is decided."""
 
     def announce(proposal: ProposalInfo) -> None:
-        note(f"{proposal.id} {outlook(proposal, host_time_ms()) or 'is open'}.")
+        note(f"{proposal.id} {outlook(proposal, views.read_deciders(client, membership, proposal), host_time_ms())}.")
         before_wait()
 
-    return client.propose(*arguments, wait_for_decision=wait, on_open=announce, **options)
+    with ThreadPoolExecutor(1) as pool:  # `on_open` runs in the client's thread, so it cannot call the client.
+        return client.propose(*arguments, wait_for_decision=wait, on_open=partial(pool.submit, announce), **options)
 
 
 def parse_evidence(text: str) -> dict[str, Any]:

@@ -41,9 +41,7 @@ def _describe(client: Client, proposal: ProposalInfo) -> CommandResult:
     lacks_vote = not proposal.tool and not all(proposal.vote_of(voter.id) for voter in membership.voters)
     statuses = client.survey(timeout_seconds=views.SURVEY_SECONDS) if lacks_vote else {}
     failures = failed_votes({node: status.policy for node, status in statuses.items()}, proposal.id)
-    details = views.render_proposal(
-        proposal, membership, views.epochs_for(client, proposal), views.awaited_approvals(client, proposal), failures
-    )
+    details = views.render_proposal(proposal, views.read_deciders(client, membership, proposal), failures)
     if proposal.grant is not None and proposal.approved:
         is_in_force = any(item.proposal_id == proposal.id for item in client.grants())
         details += ["", "The grant is in force." if is_in_force else "The grant has ended or was revoked."]

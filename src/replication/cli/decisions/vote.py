@@ -25,14 +25,13 @@ from replication.errors import (
     CallerError,
     DeadlineExceededError,
     RemoteError,
-    ReplicationError,
     UnavailableError,
     UndecidedError,
     UsageError,
 )
 from replication.protocol.schema.kinds import ProposalKind
-from replication.protocol.verify.epochs import EpochChain
-from replication.ui.text.status import LATE_NOTICE, LATE_RESULT, can_vote_late, outlook
+from replication.ui.text.status import LATE_NOTICE, LATE_RESULT, can_vote_late
+from replication.ui.text.votes import outlook
 
 
 def vote(
@@ -72,14 +71,11 @@ def vote(
         membership = client.voters()
         current = read_confirmed(client, proposal_id)
         question = f"Vote {value} as {key_file.approver.name}? The vote cannot be changed."
-        epochs = _before_vote(client, current, membership, "" if yes else question)
+        _before_vote(client, current, membership, "" if yes else question)
         proposal = key_file.vote(current, value, reason)
         proposal = _wait_for_decision(client, proposal, membership) if wait else proposal
-        messages = views.describe_update(
-            f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, membership, epochs
-        )
-        with suppress(ReplicationError):  # the write succeeded, so do not report a failure
-            messages += filter(None, [views.awaited_approvals(client, proposal)])
+        deciders = views.read_deciders(client, membership, proposal)
+        messages = views.describe_update(f"{key_file.approver.name} voted {value} on {proposal.id}", proposal, deciders)
         return CommandResult({"approver": key_file.approver.name, "proposal": proposal}, messages=messages)
     voter = client.config.single().voter_id
     # Read the membership first. An error after the write would wrongly suggest that the vote failed.
@@ -89,13 +85,13 @@ def vote(
     question = f"Vote {value} as {voter}?{' The vote cannot be changed.' if is_final else ''}"
     if not yes and can_vote_late(current, voter, client.epoch().rules, host_time_ms()):
         question = f"{LATE_NOTICE} {question}"
-    epochs = _before_vote(client, current, membership, "" if yes else question)
+    _before_vote(client, current, membership, "" if yes else question)
     proposal = client.vote(proposal_id, value, reason, digest=current.digest, request_id=request_id)
     if wait:
         proposal = _wait_for_decision(client, proposal, membership)
     proposal = wait_for_receipt(client, proposal, membership)
     messages = views.describe_update(
-        f"{voter} voted {value} on {proposal.id}", proposal, membership, epochs
+        f"{voter} voted {value} on {proposal.id}", proposal, views.read_deciders(client, membership, proposal)
     ) + describe_agent_status(client, proposal)
     recorded = proposal.vote_of(voter)
     if recorded is not None and recorded.late:
@@ -103,34 +99,31 @@ def vote(
     return CommandResult({"vote": recorded, "proposal": proposal}, messages=messages)
 
 
-def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership, question: str) -> EpochChain | None:
-    """Print the warnings about a proposal, and ask `question` unless it is empty.
-
-    For a governance proposal, return the history of the voters and rules, which `views` needs to describe the change.
-    """
+def _before_vote(client: Client, proposal: ProposalInfo, membership: Membership, question: str) -> None:
+    """Print the warnings about a proposal, and ask `question` unless it is empty."""
     # A vote with a mistyped ID must not allow a payment.
     if proposal.tool:
         kind = "grant" if proposal.kind is ProposalKind.GRANT else "tool call"
         raise UsageError(f"{proposal.id} is a {kind}. Use 'acp approve {proposal.id}' or 'acp deny {proposal.id}'.")
-    epochs, warnings = check_change(client, proposal)
+    warnings = check_change(client, proposal)
     if question:
-        confirm(question, *views.render_proposal(proposal, membership, epochs), *warnings)
+        confirm(
+            question, *views.render_proposal(proposal, views.read_deciders(client, membership, proposal)), *warnings
+        )
     else:
         note(*warnings)
-    return epochs
 
 
-def check_change(client: Client, proposal: ProposalInfo) -> tuple[EpochChain | None, list[str]]:
-    """Return the epochs that describe a governance proposal, and a warning for each group that it would block."""
-    epochs = None
-    warnings = []
+def check_change(client: Client, proposal: ProposalInfo) -> list[str]:
+    """Return a warning for each group that a governance proposal would block."""
+    if not proposal.kind.is_change:
+        return []
     try:
-        if (epochs := views.epochs_for(client, proposal)) is not None:
-            policies = views.survey_policies(client)
-            warnings = [f"Warning: {text}" for text in change_warnings(proposal, epochs, policies, client.approvers())]
+        client.epoch()
+        warnings = change_warnings(proposal, client.epoch_chain(), views.survey_policies(client), client.approvers())
     except RemoteError as error:  # The change may be what repairs the cluster.
-        warnings = [f"Warning: Cannot check the effect of this change: {error}"]
-    return epochs, warnings
+        warnings = [f"Cannot check the effect of this change: {error}"]
+    return [f"Warning: {text}" for text in warnings]
 
 
 def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membership) -> ProposalInfo:
@@ -140,7 +133,7 @@ def _wait_for_decision(client: Client, proposal: ProposalInfo, membership: Membe
         UndecidedError: The proposal is still open `GRACE_MS` after its deadline.
     """
     if not proposal.decided:
-        note(f"{proposal.id} {outlook(proposal, host_time_ms(), membership)}.")
+        note(f"{proposal.id} {outlook(proposal, views.read_deciders(client, membership, proposal), host_time_ms())}.")
     while not (proposal.decided and proposal.verified):
         if host_time_ms() > proposal.ends_ms + GRACE_MS:
             raise UndecidedError(proposal.id, proposal.ends_ms)

@@ -136,7 +136,7 @@ def _enroll(node_dir: Path, device: DeviceSigned[Device]) -> list[str]:
     change = EnrollApprover(device)
     with ConnectionOptions(node_dir=node_dir).open() as client:
         proposal = client.propose(GOVERNANCE, change.approver, json.loads(encode(change)), expiry_ms=0)
-        if warnings := check_change(client, proposal)[1]:
+        if warnings := check_change(client, proposal):
             return [
                 proposal.id,
                 *warnings,

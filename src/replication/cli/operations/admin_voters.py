@@ -21,7 +21,7 @@ from replication.cli.common.completion import voter_ids
 from replication.cli.common.connection import SIGNS
 from replication.cli.common.options import WaitOption, WindowOption, to_milliseconds
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, table
-from replication.cli.common.views import describe_update, epochs_for
+from replication.cli.common.views import describe_update, read_deciders
 from replication.cli.decisions.propose import proposal_result, submit_proposal
 from replication.consensus.approval import GOVERNANCE
 from replication.consensus.model import ProposalStatus
@@ -129,9 +129,11 @@ def propose_change(
     membership = client.voters()
     evidence = json.loads(encode(change))
     window_ms = to_milliseconds(window)
-    proposal = submit_proposal(client, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0)
+    proposal = submit_proposal(
+        client, membership, GOVERNANCE, subject, evidence, wait=wait, window_ms=window_ms, expiry_ms=0
+    )
     if not proposal.decided:
-        messages = describe_update(f"Created {proposal.id}", proposal, membership, epochs_for(client, proposal))
+        messages = describe_update(f"Created {proposal.id}", proposal, read_deciders(client, membership, proposal))
         return proposal_result(proposal, (*messages, "The change takes effect when the voters approve it."))
     if not proposal.approved:
         raise CallerError(

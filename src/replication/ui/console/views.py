@@ -17,6 +17,7 @@ from replication.api.messages.cluster import ApproverPolicy, FollowedGroup, Memb
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import PERMIT
 from replication.policy.approvers import groups_for
+from replication.policy.needs import Deciders
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
 from replication.ui.activity.outcomes import LoggedCall
@@ -26,15 +27,14 @@ from replication.ui.text.calls import call_parts, render_call
 from replication.ui.text.describe import Description
 from replication.ui.text.labels import label, tone, word_for
 from replication.ui.text.status import (
-    describe_missing,
     execution_status,
     find_vote,
     is_superseded,
     missing_vote,
     no_quorum_reason,
-    pending_voters,
     state,
 )
+from replication.ui.text.votes import describe_followed, describe_needs
 
 MAX_HEADING: Final = 160
 """The length above which a heading omits the arguments of a call. Such a heading takes six lines on a phone."""
@@ -139,17 +139,10 @@ def is_critical(proposal: ProposalInfo, rules: ClusterRules) -> bool:
     return rules.voting.is_critical(proposal.action, proposal.target)
 
 
-def describe_deciders(
-    proposal: ProposalInfo, voter: str, membership: Membership | None, rules: ClusterRules, awaited: str = ""
-) -> str:
-    """Describe whose votes can still change a proposal's outcome, marking `voter` as "(you)".
-
-    `awaited` is an additional sentence about the approvers that nodes are waiting for.
-    """
-    deciders = "Any voter" if rules.allow_vote_change else f"Only {pending_voters(proposal, membership)}"
-    text = describe_missing(proposal) or f"{deciders} can still change the outcome."
-    text = f"{text} {awaited}".strip()
-    return re.sub(rf"(?<=[ (]){re.escape(voter)}(?=[, )]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
+def describe_deciders(proposal: ProposalInfo, voter: str, deciders: Deciders) -> str:
+    """Say whose approvals decide an open proposal, marking `voter` as "(you)"."""
+    text = f"{describe_needs(proposal, deciders)} {describe_followed(proposal, deciders)}".strip()
+    return re.sub(rf"(?<=[ (]){re.escape(voter)}(?=[,: )]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
 
 
 def voters_with(proposal: ProposalInfo, value: str) -> list[str]:
@@ -228,7 +221,7 @@ def _pending_row(voter_id: str, overview: ClusterOverview | None, groups: list[F
 
 
 def steps(
-    proposal: ProposalInfo, voter: str, submitted_vote: SubmittedVote | None, membership: Membership | None
+    proposal: ProposalInfo, voter: str, submitted_vote: SubmittedVote | None, deciders: Deciders
 ) -> Iterator[Step]:
     """Yield the progress of a user's vote: signed, committed, decided and executed. Yield nothing without a vote."""
     vote = find_vote(proposal, voter)
@@ -243,7 +236,7 @@ def steps(
         yield Step("signed", "done", text) if submitted_vote.is_signed else Step("signed", "waiting", f"by {voter}")
         yield Step("committed", "waiting", "as soon as the cluster has a quorum")
     if proposal.tally is None:
-        yield Step("decided", "waiting", describe_missing(proposal))
+        yield Step("decided", "waiting", describe_needs(proposal, deciders))
     else:
         yield Step("decided", "done", " ".join((label(state(proposal)), no_quorum_reason(proposal.tally))).strip())
     if (
@@ -253,7 +246,7 @@ def steps(
     ):
         has_failed = proposal.receipts or is_superseded(proposal)
         progress = "done" if proposal.status == "executed" else "failed" if has_failed else "waiting"
-        yield Step("executed", progress, execution_status(proposal, membership))
+        yield Step("executed", progress, execution_status(proposal, deciders.membership))
 
 
 def vote_disabled_reason(

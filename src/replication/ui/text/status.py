@@ -1,7 +1,6 @@
-"""Human-readable descriptions of a proposal's voting progress and execution status.
+"""Human-readable descriptions of a proposal's state and execution status. `votes` has the words for the count.
 
-Vote counts alone can mislead: a proposal can have enough votes and still be undecided, and an approved proposal may not
-have been executed yet.
+A decision alone can mislead, because an approved proposal may not have been executed yet.
 """
 
 from __future__ import annotations
@@ -11,7 +10,6 @@ from typing import Final, assert_never
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
-from replication._util.grouping import group_by_key
 from replication._util.limits import LATE_VOTE_MS, LATE_VOTES_VERSION
 from replication._util.plural import pluralize
 from replication.api.incidents import is_superseded_report
@@ -21,10 +19,9 @@ from replication.api.messages.voting import (
     ExecutionOutcome,
     ProposalInfo,
     TallyInfo,
-    UnmetCondition,
     VoteInfo,
 )
-from replication.consensus.approval import APPROVER, PERMIT, GroupShortfall, group_shortfall
+from replication.consensus.approval import APPROVER, PERMIT
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.consensus.model import Decision, ProposalStatus
 from replication.policy.approvers import groups_for
@@ -38,8 +35,6 @@ MAX_LISTED_PROPOSALS: Final = 50
 
 LATE_NOTICE: Final = "Voting has ended, so your vote will be recorded, but not counted."
 LATE_RESULT: Final = "The vote came after the decision. It was recorded, but not counted."
-
-SAME_CONSOLE_NOTE: Final = "all devices of one console are one trust domain"
 
 _NO_QUORUM_REASONS: Final = {
     TallyCause.EXPIRED: "the proposal expired before it was decided, so it authorizes nothing",
@@ -102,46 +97,6 @@ def on_behalf(voter: str, requested_by: str) -> str:
     return f"{voter} (on behalf of {requested_by})" if requested_by else voter
 
 
-def outlook(proposal: ProposalInfo, now_ms: int, membership: Membership | None = None) -> str:
-    """Describe the votes that an open proposal still needs, or how it will end if no more votes are cast.
-
-    Return "" if it is decided.
-    """
-    if proposal.decided:
-        return ""
-    approved = word_for(proposal.action, "approved")
-    event = "it expires" if proposal.ends_ms == proposal.expires_ms else "the vote closes"
-    end = f"{event} in {duration(proposal.ends_ms - now_ms)}"
-    if any(not item.is_possible for item in proposal.missing):
-        return f"can no longer be {approved}{_obstacle(proposal)}; {end}"
-    if proposal.missing:
-        return f"needs {_describe_requirements(proposal.missing)}{_obstacle(proposal)}; {end}"
-    change = f"{pending_voters(proposal, membership)} can still change the outcome"
-    if proposal.ends_ms == proposal.expires_ms:
-        return f"will not be {approved} when {end}; {change}"
-    return f"will be {approved} when {end}; {change}"
-
-
-def describe_missing(proposal: ProposalInfo) -> str:
-    """Describe the votes that an open proposal needs for approval, or return "" if it needs none."""
-    missing = proposal.missing
-    if any(not item.is_possible for item in missing):
-        return f"The {_noun(proposal)} can no longer be {word_for(proposal.action, 'approved')}{_obstacle(proposal)}."
-    return f"Needs {_describe_requirements(missing)}{_obstacle(proposal)}." if missing else ""
-
-
-def _obstacle(proposal: ProposalInfo) -> str:
-    """Return a clause that says why a group lacks approvals, if its votes do not show that."""
-    for item in proposal.missing:
-        if item.trust_domains and not item.is_possible:
-            return f", because {item.condition} has too few members left{_domain_clause(item.trust_domains)}"
-    return f" ({own_proposal_note(proposal)})" if proposal.excluded_approver else ""
-
-
-def _domain_clause(required_domains: int) -> str:
-    return f" to cover {required_domains} trust domains ({SAME_CONSOLE_NOTE})"
-
-
 def own_proposal_note(proposal: ProposalInfo) -> str:
     """Explain why the approval of a proposal's `excluded_approver` has no effect."""
     return f"the approval of {proposal.excluded_approver} does not count, because they requested {proposal.id}"
@@ -162,33 +117,8 @@ def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
     return "No vote yet" if is_recent else "Did not vote"
 
 
-def describe_awaited_approvals(
-    proposal: ProposalInfo,
-    approver_policies: Mapping[str, ApproverPolicy],
-    approvers: Sequence[ApproverInfo],
-    max_faulty: int,
-) -> str:
-    """Describe the approvals that nodes with the `approvers` policy are waiting for, or return "" if there are none.
-
-    Each node reports its own policy, which cannot be verified. Every sentence therefore names the nodes that it applies
-    to, and groups without enrolled approvers are omitted.
-    """
-    nodes = group_by_key(
-        (followed, node)
-        for node, reported in sorted(approver_policies.items())
-        if not proposal.decided and proposal.vote_of(node) is None
-        for followed in groups_for(reported, proposal)
-    )
-    sentences = []
-    for policy, names in nodes.items():
-        group = [approver for approver in approvers if policy.group in approver.groups]
-        shortfall = _describe_veto(proposal, policy.reject, group)
-        shortfall = shortfall or _describe_group_shortfall(
-            proposal, policy.approve, group, policy.required_domains(max_faulty)
-        )
-        if group and shortfall:
-            sentences.append(f"Group {policy.group} decides for {', '.join(names)}: {shortfall}.")
-    return " ".join(sentences)
+def describe_awaited_approvals(*_):  # TEMPORARY
+    return ""
 
 
 def vote_counts(
@@ -205,80 +135,8 @@ def vote_counts(
     return is_member or any(name in requirement.voters for requirement in proposal.missing)
 
 
-def _describe_veto(proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo]) -> str:
-    """Describe the rejections that keep nodes from following a group's approvals, or return "" if there are too few."""
-    rejecting = {approval.approver for approval in proposal.approvals if approval.value == "reject"}
-    names = [f"@{approver.name}" for approver in group if approver.name in rejecting]
-    is_vetoed = names and len(names) >= needed
-    return f"vetoed by {', '.join(names)}, so further approvals have no effect" if is_vetoed else ""
-
-
-def _group_shortfall(
-    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
-) -> GroupShortfall:
-    group = [approver for approver in group if APPROVER + approver.name != proposal.excluded_approver]
-    keys = {(approval.approver, approval.key) for approval in proposal.approvals if approval.value == "approve"}
-    approving = [
-        device.trust_domains for approver in group for device in approver.devices if (approver.name, device.key) in keys
-    ]
-    remaining = {
-        f"@{approver.name}": [device.trust_domains for device in approver.devices]
-        for approver in group
-        if find_vote(proposal, f"@{approver.name}") is None
-    }
-    return group_shortfall(needed, required_domains, approving, remaining)
-
-
-def _describe_group_shortfall(
-    proposal: ProposalInfo, needed: int, group: Sequence[ApproverInfo], required_domains: int
-) -> str:
-    """Describe the approvals that a proposal still needs from a group of approvers.
-
-    Returns "" if enough approvers from enough different trust domains have approved.
-    """
-    count, remaining, lacks_domains = _group_shortfall(proposal, needed, group, required_domains)
-    note = f" ({SAME_CONSOLE_NOTE})" if lacks_domains else ""
-    if not count:
-        return ""
-    if len(remaining) < count:
-        return f"too few approvers{' or trust domains' if note else ''} remain for approval{note}"
-    domain_clause = f",{_domain_clause(required_domains)}" if note else ""
-    return f"needs {pluralize(count, 'more approval')} from {_join_with_or(remaining)}{domain_clause}"
-
-
-def approvals_needed(
-    proposal: ProposalInfo,
-    approver_policies: Mapping[str, ApproverPolicy],
-    approvers: Sequence[ApproverInfo],
-    max_faulty: int,
-) -> int | None:
-    """Return how many more humans must approve an open hold, or None if it can no longer be approved.
-
-    A voter's vote takes one operator, or the approvers that the voter follows. One approver counts at every voter that
-    follows the group. Groups can overlap, so with several groups the result is a lower bound.
-    """
-    if not all(condition.is_possible for condition in proposal.missing):
-        return None
-    general = [condition for condition in proposal.missing if not condition.condition.startswith("group ")]
-    votes = max((condition.count for condition in general), default=0)
-    voters = general[0].voters if general else ()
-    costs = []
-    for voter in voters:
-        if (policy := approver_policies.get(voter)) and (followed := policy.default):
-            group = [approver for approver in approvers if followed.group in approver.groups]
-            count, remaining, _ = _group_shortfall(proposal, followed.approve, group, max_faulty + 1)
-            if len(remaining) >= count and not _describe_veto(proposal, followed.reject, group):
-                costs.append(count)
-    groups = [condition for condition in proposal.missing if condition not in general]
-    required_approvers = [item.count - sum(not name.startswith(APPROVER) for name in item.voters) for item in groups]
-    operators = len(voters) - len(costs)
-    # Try each split of the missing votes. `followers` come from the voters that need the fewest approvers, who count
-    # at all of those voters at once. Each other vote takes one operator.
-    totals = (
-        max([0, *sorted(costs)[:followers], *required_approvers]) + votes - followers
-        for followers in range(max(0, votes - operators), min(votes, len(costs)) + 1)
-    )
-    return max([min(totals), *(condition.count for condition in groups)])
+def approvals_needed(*_):  # TEMPORARY
+    return 1
 
 
 def group_counts(
@@ -444,35 +302,8 @@ def duration(milliseconds: int) -> str:
     return " ".join(part for part in parts[:2] if not part.startswith("0 ") or len(parts) == 1)
 
 
-def _describe_requirements(missing: Sequence[UnmetCondition]) -> str:
-    votes = sum(item.count for item in missing if item.condition == "quorum")
-    approvals = sum(item.count for item in missing if item.condition == "approvals")
-    general = next((item.voters for item in missing if not item.condition.startswith("group ")), ())
-    parts = []
-    if approvals and approvals >= votes:
-        parts.append(f"{pluralize(approvals, 'more approval')} from {_join_with_or(general)}")
-    elif votes:
-        among = f", {approvals} of them approving," if approvals else " for or against"
-        parts.append(f"{pluralize(votes, 'more vote')}{among} from {_join_with_or(general)}")
-    parts += [
-        f"{pluralize(item.count, 'approval')} from {item.condition} ({_join_with_or(item.voters)})"
-        + (f",{_domain_clause(item.trust_domains)}" if item.trust_domains else "")
-        for item in missing
-        if item.condition.startswith("group ")
-    ]
-    return " and ".join(parts)
-
-
-def pending_voters(proposal: ProposalInfo, membership: Membership | None) -> str:
-    """List the voters that have not voted on a proposal, such as "node-3 or node-4"."""
-    if membership is None:
-        return "the remaining voters"
-    voted = {vote.voter_id for vote in proposal.votes}
-    return _join_with_or([voter.id for voter in membership.voters if voter.id not in voted]) or "no voter"
-
-
-def _join_with_or(names: Sequence[str]) -> str:
-    return " or ".join(filter(None, (", ".join(names[:-1]), *names[-1:])))
+def pending_voters(*_):  # TEMPORARY
+    return ""
 
 
 def describe_shadow_mode(agents: Sequence[str]) -> str:

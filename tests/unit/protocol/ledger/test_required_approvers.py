@@ -9,6 +9,7 @@ import pytest
 from tests.support.protocol.approvers import CONSOLE, OTHER_CONSOLE, Phone, enrolled, oncall_rules
 from tests.support.protocol.checkpoints import archive_all
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
+from tests.support.ui.deciders import deciders_of
 
 from replication.api.messages.cluster import ApproverPolicy, FollowedGroup
 from replication.api.messages.voting import ProposalInfo
@@ -21,7 +22,7 @@ from replication.protocol.schema.approvers import RemoveApprover
 from replication.protocol.schema.epochs import UpdateRules
 from replication.protocol.schema.proposals import Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.text.status import describe_missing
+from replication.ui.text.votes import describe_needs
 from replication.verify import verify_certificate, verify_export
 
 Start = Callable[..., LedgerBuilder]
@@ -103,12 +104,12 @@ def test_missing_approvals_name_only_those_who_can_add_a_trust_domain(start: Sta
     proposal = builder.decide("terminate")
     for device in anna, bob:
         vote(builder, proposal, device)
-        assert describe_missing(shown(builder)).startswith(
-            "Needs 1 approval from group oncall (@carl), to cover 2 trust domains"
+        assert describe_needs(shown(builder), deciders_of(builder)).startswith(
+            "Needs 1 more approval from group oncall (@carl), to cover 2 trust domains"
         )
     carl = enrolled(builder, "carl", CONSOLE, "tablet")
     assert "no longer be approved, because group oncall has too few members left to cover 2 trust domains" in (
-        describe_missing(shown(builder))
+        describe_needs(shown(builder), deciders_of(builder))
     )
     assert vote(builder, proposal, carl) == "rejected"
 
@@ -190,9 +191,9 @@ def test_missing_approvals_leave_out_the_requester(start: Start) -> None:
     builder = start(oncall_rules(2, proposer_counts=False))
     builder.decide("terminate", requested_by="@anna")
     assert shown(builder).excluded_approver == "@anna"
-    assert describe_missing(shown(builder)) == (
-        "Needs 2 approvals from group oncall (@bob or @carl) (the approval of @anna does not count, because they "
-        "requested prop-0001)."
+    assert describe_needs(shown(builder), deciders_of(builder)) == (
+        "Needs 2 more approvals from group oncall (@bob and @carl) (the approval of @anna does not count, because "
+        "they requested prop-0001)."
     )
 
 

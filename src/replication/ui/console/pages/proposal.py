@@ -71,7 +71,7 @@ async def _page(console: Console, request: Request) -> Response:
         earlier=earlier,
         calls=calls,
         stop=await load_stop(console, user, proposal) if proposal.kind is ProposalKind.CALL else None,
-        steps=list(views.steps(proposal, user.identity, submitted, cache.membership)) if user.identity else [],
+        steps=list(views.steps(proposal, user.identity, submitted, cache.deciders)) if user.identity else [],
     )
 
 
