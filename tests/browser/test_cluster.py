@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -56,7 +57,8 @@ def divided(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Divided]:
         result.call("crm-bot", *["read_customer"] * 8, *["export_customers"] * 4)
         result.call(EVIL + "w" * 200, "wipe_disk", EVIL)
         with cluster.client() as client:
-            client.propose("escalate", "crm-bot", wait_for_decision=True)
+            proposals = [client.propose("escalate", f"bot-{number}", wait_for_decision=True) for number in range(12)]
+        thread.submit(cluster.wait_for_all_votes, *proposals).result()
         yield result
 
 
@@ -80,8 +82,18 @@ def test_cluster_with_dissenting_voter_marks_it_in_the_matrix(
     expect(page.locator("#problems")).to_contain_text("The voters run different policies")
     expect(page.locator("#voters .tag")).to_have_text(["Coordinator"])
     expect(page.locator("#call-agreement .outlier")).to_contain_text(["node-4 differs from the rest"])
-    expect(page.locator("#proposal-agreement")).to_have_count(0)
     check_page(page)
+
+
+def test_cluster_with_unanimous_voters_shows_the_matrix_and_the_bloc_of_the_report(
+    visit: Callable[[str], Page], divided: Divided
+) -> None:
+    page = visit("/cluster")
+    expect(page.locator("#proposal-agreement td b")).to_have_text(["100%"] * 12)
+    expect(page.locator("#proposal-agreement")).to_contain_text("No two voters have disagreed.")
+    [bloc] = divided.cluster.acp("audit", "report", "--json").json["blocs"]
+    assert len(bloc) == 4
+    expect(page.locator("#proposal-agreement .bloc b")).to_have_text([", ".join(bloc)])
 
 
 def test_activity_with_outvoted_objections_and_hostile_names_marks_and_escapes_them(
@@ -121,11 +133,34 @@ def test_activity_in_shadow_mode_shows_what_would_have_happened(visit: Callable[
     expect(page.locator("#calls summary")).to_contain_text("Shadow mode")
 
 
-def test_pages_with_crashed_voters_show_the_faults(
+WATCH_STATES = """() => {
+  const text = (selector) => document.querySelector(selector)?.innerText ?? "";
+  window.states = [];
+  const record = () => window.states.push(["#health", "#summary", "#problems", "#voters"].map(text));
+  new MutationObserver(record).observe(document.body, { subtree: true, childList: true, characterData: true });
+}"""
+
+
+def assert_one_state(banner: str, summary: str, problems: str, voters: str) -> None:
+    shown = banner, summary, problems, voters
+    if "Healthy" in summary:
+        assert not re.search("No quorum|is down|are down|[Uu]nreachable|Unverified", " ".join(shown)), shown
+    if "Unavailable" in summary:
+        assert "Tolerates" not in summary, shown
+    assert ("No quorum" in banner) == ("No quorum" in summary), shown
+    assert ("Checking" in summary) == ("Checking" in problems), shown
+    if "Checking" not in summary:
+        assert problems.count("The node is unreachable") >= voters.count("Unreachable"), shown
+        assert problems.count("The node is unreachable") <= 4 - voters.count("Online"), shown
+
+
+def test_pages_with_crashed_and_restarted_voters_show_one_state_at_a_time(
     visit: Callable[[str], Page], divided: Divided, check_page: Callable[..., None]
 ) -> None:
     page = visit("/cluster")
+    expect(page.locator("#summary")).to_contain_text("Healthy")
     expect(page.locator("#down, #unverified")).to_have_count(0)
+    page.evaluate(WATCH_STATES)
     divided.cluster.kill("node-3")
     expect(page.locator("#voter-node-3")).to_contain_text("Unreachable")
     expect(page.locator("#summary")).to_contain_text("Tolerates no more faults")
@@ -145,3 +180,12 @@ def test_pages_with_crashed_voters_show_the_faults(
     agents = visit("/agents")
     expect(agents.locator("#unverified")).to_be_visible()
     check_page(agents)
+    agents.close()
+    activity.close()
+    for node in "node-2", "node-3", "node-4":
+        divided.cluster.start_node(node)
+    expect(page.locator("#summary")).to_contain_text("Healthy")
+    states = page.evaluate("window.states")
+    assert any("Unavailable" in summary for _, summary, _, _ in states)
+    for state in states:
+        assert_one_state(*state)

@@ -14,7 +14,7 @@ from tests.support.environment import require_programs
 pytestmark = pytest.mark.external
 
 ROOT = Path(__file__).parents[2]
-VERIFICATION = "system/ui/test_console_verification.py::test_verification_of_valid_export_compares_every_voters_head"
+VERIFICATION = "system/ui/test_console_verification.py::test_verification_reports_every_copy_as_the_command_does"
 NOTIFIER_AND_PUBLISHER = "e2e/test_notify.py::test_notifier_reports_pending_vote_approval_and_missing_execution"
 JOBS = {
     "acp-backup@.service": "e2e/test_backup.py::test_node_restored_from_backup_rejoins_cluster",

@@ -349,9 +349,9 @@ def test_one_voter_serves_the_consoles_pages_and_verifies_the_audit_log_there(on
     pages = set(re.findall(r'<a [^>]*href="(/[a-z/]*)"', phone.open("/").text))
     assert "/audit" in pages
     assert {page: phone.open(page).status for page in pages} == dict.fromkeys(pages, 200)
-    phone.verify("node-1")
+    phone.verify()
     wait_until(lambda: 'id="result"' in phone.open("/audit/verification").text, "the verification has ended")
-    assert "The audit log of node-1 is valid</h2>" in phone.open("/audit/verification").text
+    assert "1 of 1 copies of the audit log are valid" in phone.open("/audit/verification").text
 
 
 @pytest.mark.parametrize(

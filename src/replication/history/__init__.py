@@ -9,6 +9,7 @@ and a property test compares the two. Nothing here prints: a function that can s
 * `report_sources`, `rehash`: gather the verified entries for a summary from a node, exports and archives.
 * `collector`, `scratch`: keep those entries and the summary on disk.
 * `archived_proposal`, `archive_reader`: read verified proposals and decisions from archives.
+* `copies`: verifies and compares every node's copy of the audit log.
 * `files`: finds exports and archives, and reads their lines.
 * `entries`, `decisions`: parse one audit entry, and one decision certificate.
 """

@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from replication._util.errors import MalformedError
 from replication._util.limits import parse_proposal_id
-from replication.consensus.analysis import BLOC_PROPOSALS, BLOC_THRESHOLD, AgreementCounts, find_blocs
+from replication.consensus.analysis import AgreementCounts, reported_blocs
 from replication.consensus.approval import APPROVER, GOVERNANCE, PERMIT
 from replication.consensus.dissent import SharedDissent, find_shared_dissent
 from replication.consensus.holds import RELEASE
@@ -353,7 +353,8 @@ class ReportData:
         return tuple(voters.values())
 
     @cached_property
-    def _counts(self) -> AgreementCounts:
+    def pairs(self) -> AgreementCounts:
+        """How often each two voters agreed on the decided proposals."""
         counts = AgreementCounts()
         for history in self.proposals:
             if history.decided_ms is not None:
@@ -363,22 +364,16 @@ class ReportData:
     @cached_property
     def agreement(self) -> Mapping[str, Mapping[str, float]]:
         """The rate, from 0 to 1, at which each pair of voters agreed when both approved or rejected."""
-        return self._counts.matrix(self.voter_ids)
+        return self.pairs.matrix(self.voter_ids)
 
     def common(self, voter: str, other: str) -> int:
         """Return the number of proposals on which both voters approved or rejected."""
-        return self._counts.counts(voter, other)[1]
+        return self.pairs.counts(voter, other)[1]
 
     @cached_property
     def blocs(self) -> list[list[str]]:
         """The groups of voters that almost always agree."""
-        comparable_rates = {
-            voter: {
-                other: rate if self.common(voter, other) >= BLOC_PROPOSALS else 0.0 for other, rate in rates.items()
-            }
-            for voter, rates in self.agreement.items()
-        }
-        return find_blocs(comparable_rates, BLOC_THRESHOLD)[0]
+        return reported_blocs(self.voter_ids, self.pairs.counts)
 
     @cached_property
     def shared_dissent(self) -> SharedDissent:

@@ -54,6 +54,11 @@ def text(value: object) -> Markup:
     return Markup.escape(printable("-" if value is None else str(value)))
 
 
+def lines(typed: str) -> Markup:
+    """Return text that a person has typed as escaped HTML that keeps its line breaks."""
+    return join(re.split(r"\r?\n", typed), Markup("<br>"))
+
+
 def page_title(cluster: str) -> str:
     """Return the page title, which includes the cluster's name unless it is the default name."""
     return f"Agent Consensus: {cluster}" if cluster not in ("", "agent-consensus") else "Agent Consensus"
@@ -80,6 +85,7 @@ def templates(package: str) -> Environment:
     environment.globals.update(
         call_details=call_details,
         call_text=call_text,
+        lines=lines,
         concat=concat,
         differences=differences,
         evidence=evidence,
@@ -200,6 +206,11 @@ def moment(at_ms: float, time_format: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
         return dt.datetime.fromtimestamp(at_ms / 1000, dt.UTC).strftime(time_format)
     except (OverflowError, ValueError, OSError):
         return f"{at_ms:.0f} ms"
+
+
+def percent(agreed: int, compared: int) -> str:
+    """Format a rate of agreement, rounded down so that only full agreement is 100%."""
+    return f"{100 * agreed // compared}%" if compared else "-"
 
 
 def milliseconds(value: float | None) -> str | None:

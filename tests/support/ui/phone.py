@@ -56,10 +56,10 @@ class Phone:
         for record in answer:
             self._approve(record)
 
-    def verify(self, voter: str) -> None:
-        """Select the button that verifies a voter's audit log. The result appears at /audit/verification."""
+    def verify(self) -> None:
+        """Select the button that verifies the audit log. The result appears at /audit/verification."""
         self.open("/")
-        form = {"key": self._browser.key("/audit/verification"), "voter": voter}
+        form = {"key": self._browser.key("/audit/verification")}
         response = self._browser.request("/audit/verification", form)
         assert response.status == 303, response.text
 

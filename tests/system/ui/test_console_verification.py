@@ -3,149 +3,123 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
-from types import SimpleNamespace
-from typing import Any, cast
+import json
+from collections.abc import Iterator
+from dataclasses import replace
 
+import msgspec
 import pytest
-from msgspec.structs import replace
-from tests.support.protocol.recorder import sample_recorder
+from tests.integration.cli.audit.test_audit_verify import edit_block, history
+from tests.integration.cli.fake_cluster import FakeCluster
+from tests.support.protocol.newer_protocol import activate_next_version
 
-from replication._util.codec import decode
-from replication.api.client import AsyncClient
-from replication.api.messages.audit import AuditHead, EntryInfo, EntryPage
-from replication.errors import ConflictError, UnavailableError
-from replication.protocol.verify.checkpoint import ExportedBlock
-from replication.ui.console import verification
-from replication.ui.console.verification import Comparison, Verification, Verifier
+from replication.api.client import AsyncClient, ClientConfig
+from replication.cli.common.main import main
+from replication.history.copies import CopiesReport
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.verify.epochs import read_epoch_proofs
+from replication.ui.console.verification import Verifier
+from replication.ui.console.verifier_main import VerifierOutput
 from replication.verify import EpochChain
 
 pytestmark = pytest.mark.slow
 
-VOTERS = ("node-1", "node-2", "node-3", "node-4")
-RECORDER = sample_recorder()
-LINES = [line.decode().rstrip("\n") for line in RECORDER.builder.export()]
+
+@pytest.fixture
+def fake(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FakeCluster]:
+    with FakeCluster(tmp_path_factory.mktemp("fake") / "cluster") as cluster:
+        cluster.serve_log(history(cluster, "agent-1", "agent-2"))
+        cluster.state.exports = {voter: list(lines) for voter, lines in cluster.state.exports.items()}
+        yield cluster
 
 
-def head_at(height: int) -> AuditHead:
-    block = decode(LINES[height + 1].encode(), ExportedBlock)
-    assert block.commit is not None
-    header = block.commit.record.header
-    return AuditHead(header.height, header.hash, header.size, header.head)
-
-
-HEAD = head_at(len(LINES) - 2)
-
-
-@dataclass
-class Nodes:
-    """The responses of a cluster. A voter without a head does not respond."""
-
-    lines: list[str] = field(default_factory=lambda: LINES)
-    heads: dict[str, AuditHead] = field(default_factory=lambda: dict.fromkeys(VOTERS, HEAD))
-    entry_hash: str = HEAD.audit_head
-    stalls: bool = False
-    config = SimpleNamespace(genesis=RECORDER.genesis)
-
-    async def status(self, **_options: Any) -> Any:
-        return SimpleNamespace(node_id="node-1")
-
-    async def audit_head(self, node: str, **_options: Any) -> AuditHead:
-        if node not in self.heads:
-            raise UnavailableError("down")
-        return self.heads[node]
-
-    async def audit_entries(self, start: int, _count: int, **_options: Any) -> EntryPage:
-        return EntryPage((EntryInfo(start, "vote", "", "", {}, 0, 0, "", self.entry_hash),), 10**9)
-
-    async def export_chain(self, **_options: Any) -> AsyncIterator[str]:
-        for line in self.lines:
-            yield line
-        if self.stalls:
-            await asyncio.Event().wait()
-
-
-def verify(nodes: Nodes) -> Verification:
-    async def run() -> Verification:
-        verifier = Verifier(cast("AsyncClient", nodes))
-        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
-        assert verifier.latest is not None
-        while not verifier.latest.finished_ms:
-            await asyncio.sleep(0.01)
-        return verifier.latest
+def verify(fake: FakeCluster, known: EpochChain | None = None) -> VerifierOutput:
+    async def run() -> VerifierOutput:
+        async with AsyncClient(ClientConfig.from_directory(fake.directory, "viewer")) as client:
+            client.epoch_chain().learn(known or EpochChain(fake.genesis))
+            verifier = Verifier(client)
+            verifier.start()
+            assert verifier.latest is not None
+            while verifier.latest.is_running:
+                await asyncio.sleep(0.01)
+            return verifier.latest.state
 
     return asyncio.run(run())
 
 
-def test_verification_of_valid_export_compares_every_voters_head() -> None:
-    job = verify(
-        Nodes(heads={"node-1": HEAD, "node-2": head_at(3), "node-3": replace(head_at(3), audit_head="0" * 64)})
-    )
-    assert job.report is not None
-    assert (job.report.head, job.blocks, job.total_blocks) == (HEAD.audit_head, HEAD.height + 1, HEAD.height + 1)
-    expected = [Comparison.SAME, Comparison.BEHIND, Comparison.DIFFERENT, Comparison.UNKNOWN]
-    assert [item.comparison for item in job.heads] == expected
+def report_of(fake: FakeCluster, known: EpochChain | None = None) -> CopiesReport:
+    state = verify(fake, known)
+    assert state.report is not None, state.error
+    return state.report
 
 
-@pytest.mark.parametrize(
-    ("entry_hash", "comparison"),
-    [(HEAD.audit_head, Comparison.AHEAD), ("0" * 64, Comparison.DIFFERENT)],
-    ids=["ahead", "different"],
-)
-def test_verification_of_truncated_export_is_not_confirmed(entry_hash: str, comparison: Comparison) -> None:
-    later = replace(HEAD, height=HEAD.height + 5, audit_size=HEAD.audit_size + 9, audit_head="1" * 64)
-    job = verify(Nodes(heads=dict.fromkeys(VOTERS, later) | {"node-1": HEAD}, entry_hash=entry_hash))
-    assert (job.confirming, job.voters_with(comparison)) == (["node-1"], list(VOTERS[1:]))
+def test_verification_reports_every_copy_as_the_command_does(
+    fake: FakeCluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    edit_block(fake.state.exports["node-1"], 3, lambda block: block["entries"][0].update(proposal_id="prop-0001"))
+    fake.state.exports["node-2"] = history(fake, "agent-1").builder.export()
+    report = report_of(fake)
+    assert [node.result for node in report.nodes] == ["invalid", "behind", "valid", "valid"]
+    assert (report.nodes[0].first_bad_entry, report.nodes[0].proposal) == (6, "prop-0002")
+    assert report.summary is not None
+    assert report.summary.proposals == 2
+    main(["audit", "verify", "--dir", str(fake.directory), "--json"])
+    assert json.loads(capsys.readouterr().out)["nodes"] == list(msgspec.to_builtins(report.nodes))
 
 
-@pytest.mark.parametrize(
-    "lines",
-    [
-        [line.replace('"outcome":"failed"', '"outcome":"succeeded"') for line in LINES],
-        LINES[:-1],
-        [LINES[0], "\n".join(LINES[1:])],
-        ["x" * 100_000] * 10_000,
-        [],
-    ],
-    ids=["forged", "incomplete", "joined", "flood", "empty"],
-)
-def test_verification_of_invalid_export_reports_the_problem_and_no_facts(lines: list[str]) -> None:
-    job = verify(Nodes(lines))
-    assert (job.report, job.heads, job.error) == (None, [], "")
-    assert job.problem
-    assert job.blocks < 100
+def test_verification_of_truncated_copies_is_not_complete(fake: FakeCluster) -> None:
+    fake.state.exports = dict.fromkeys(fake.state.exports, history(fake, "agent-1").builder.export())
+    report = report_of(fake)
+    assert ({node.result for node in report.nodes}, report.is_complete) == ({"behind"}, False)
 
 
-def test_verification_with_stalling_node_ends_without_a_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verification, "STALL_SECONDS", 0.01)
-    job = verify(Nodes(stalls=True))
-    assert (job.report, job.problem) == (None, "")
-    assert "node-1" in job.error
+def test_verification_rejects_blocks_after_an_epoch_that_only_the_console_knows(fake: FakeCluster) -> None:
+    recorder = history(fake, "agent-1")
+    recorder.change(UpdateRules(replace(recorder.builder.epoch.rules, allow_vote_change=True)))
+    known = EpochChain(fake.genesis)
+    known.follow(read_epoch_proofs(recorder.epochs()))
+    assert {node.result for node in report_of(fake, known).nodes} == {"invalid"}
 
 
-def test_verifier_while_running_starts_no_second_job_and_can_be_canceled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verification_of_a_newer_protocol_is_an_error_and_no_accusation(fake: FakeCluster) -> None:
+    recorder = history(fake, "agent-1")
+    activate_next_version(recorder.builder)
+    recorder.builder.block()
+    fake.serve_log(recorder)
+    state = verify(fake)
+    assert (state.report, "protocol version" in state.error) == (None, True)
+
+
+@pytest.mark.parametrize("lines", [[b"x" * 100_000] * 100, []], ids=["flood", "empty"])
+def test_verification_of_invalid_copies_reports_no_facts(fake: FakeCluster, lines: list[bytes]) -> None:
+    fake.state.exports = dict.fromkeys(fake.state.exports, lines)
+    report = report_of(fake)
+    assert ({node.result for node in report.nodes}, report.summary) == ({"invalid"}, None)
+
+
+def test_verifier_while_running_starts_no_second_job_and_can_be_canceled(
+    fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     spawn = asyncio.create_subprocess_exec
 
     async def run() -> None:
         processes = asyncio.Queue[asyncio.subprocess.Process]()
 
-        async def record(*command: str, **options: Any) -> asyncio.subprocess.Process:
+        async def record(*command: str, **options: object) -> asyncio.subprocess.Process:
             process = await spawn(*command, **options)
             processes.put_nowait(process)
             return process
 
         monkeypatch.setattr(asyncio, "create_subprocess_exec", record)
-        verifier = Verifier(cast("AsyncClient", Nodes(stalls=True)))
-        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
-        job = verifier.latest
-        process = await processes.get()
-        verifier.start(EpochChain(RECORDER.genesis), "node-1", VOTERS)
-        with pytest.raises(ConflictError):
-            verifier.start(EpochChain(RECORDER.genesis), "node-2", VOTERS)
-        await verifier.cancel()
+        async with AsyncClient(ClientConfig.from_directory(fake.directory)) as client:
+            verifier = Verifier(client)
+            verifier.start()
+            job = verifier.latest
+            process = await processes.get()
+            verifier.start()
+            await verifier.cancel()
         assert job is not None
-        assert (verifier.latest is job, job.report, bool(job.error)) == (True, None, True)
-        assert process.returncode is not None
+        assert (verifier.latest is job, job.is_running, job.state.report) == (True, False, None)
+        assert (bool(job.state.error), process.returncode is not None) == (True, True)
 
     asyncio.run(run())

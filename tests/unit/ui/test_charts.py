@@ -38,8 +38,8 @@ def test_chart_stacks_series_from_the_bottom_and_labels_round_numbers() -> None:
 def test_matrix_with_voter_that_allows_everything_marks_only_that_voter() -> None:
     matrix = matrix_of_cases(VOTERS, cases(997) + cases(3, *VOTERS[:3]))
     assert matrix.outliers == {"node-4": Pair(997, 1000)}
-    assert (matrix.pairs["node-1"]["node-4"].percent, matrix.pairs["node-1"]["node-4"].shade) == (99, 1)
-    assert (matrix.pairs["node-1"]["node-2"].percent, matrix.pairs["node-1"]["node-2"].shade) == (100, 0)
+    assert (matrix.pairs["node-1"]["node-4"].percent, matrix.pairs["node-1"]["node-4"].shade) == ("99%", 1)
+    assert (matrix.pairs["node-1"]["node-2"].percent, matrix.pairs["node-1"]["node-2"].shade) == ("100%", 0)
 
 
 def test_matrix_with_few_or_evenly_spread_disagreements_marks_no_voter() -> None:

@@ -76,6 +76,10 @@ TIMEOUT_ADVICE: Final = (
     "remains, check the load of the other host."
 )
 
+DAMAGED: Final = "the node has stopped because its audit log is damaged"
+
+DAMAGE_HINT: Final = "If the node has stopped because its audit log is damaged, acp doctor on its host says so."
+
 _CA_ADVICE: Final = {
     "intermediate": (
         "On the issuer's host, run acp admin issuer rotate --ca-dir CA_DIR. The warning ends at this client's next "
@@ -188,6 +192,7 @@ class Observations:
         statuses: The status of each node that responded.
         requested_ms: The local time at which the statuses were requested.
         failures: The connection error for each node that did not respond.
+        damage: The error of each node in `failures` that has stopped on this host because its audit log is damaged.
         membership: The current voters and executors.
         summary: The proposal counts of the cluster.
         cluster_id: The cluster ID according to the local genesis file.
@@ -218,6 +223,7 @@ class Observations:
     earlier: Mapping[str, ClusterStatus] = field(default_factory=dict)
     timed_out: Collection[str] = ()
     verified: bool = True
+    damage: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def overview(self) -> ClusterOverview:
@@ -384,7 +390,11 @@ def _check_storage(observed: Observations) -> Iterator[DoctorFinding]:
 
 
 def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
+    impact = Availability.HEALTHY if observed.statuses or observed.is_inconclusive else Availability.UNAVAILABLE
     for node, problem in observed.failures.items():
+        if node in observed.damage:
+            yield _critical(node, DAMAGED, observed.damage[node], impact, kind="damaged-log")
+            continue
         if node in observed.timed_out:
             message = f"the node did not answer this client in time: {problem}"
             yield _warning(node, message, TIMEOUT_ADVICE, kind="unreachable")
@@ -395,14 +405,14 @@ def _check_reachability(observed: Observations) -> Iterator[DoctorFinding]:
             f"the node is unreachable: {problem}",
             (
                 "Check that the node is running (see its service log, or node.log in the node directory if you "
-                "used acp up). Then check the network and firewall between this host and the node."
+                f"used acp up). {DAMAGE_HINT} Then check the network and firewall between this host and the node."
                 + (
                     ""
                     if observed.statuses
                     else f" {ADDRESS_ADVICE} If all voters were replaced, see acp status --help."
                 )
             ),
-            Availability.HEALTHY if observed.statuses or observed.is_inconclusive else Availability.UNAVAILABLE,
+            impact,
             kind="unreachable",
         )
     if observed.is_inconclusive and not (observed.statuses and observed.overview.can_decide):

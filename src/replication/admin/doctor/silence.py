@@ -9,17 +9,21 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 
 from replication._util.addresses import split_address
-from replication.api.client import AsyncClient, Endpoint
+from replication._util.files import read_binary
+from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.status import outvoted
 from replication.api.client.witnesses import confirmed
 from replication.api.messages.cluster import ClusterStatus, GetStatusRequest
 from replication.enforcer.errors import SourceError
-from replication.errors import DeadlineExceededError, ReplicationError, UnavailableError
+from replication.errors import DeadlineExceededError, OperatorError, ReplicationError, UnavailableError
+from replication.node.setup.directory import DAMAGE_FILE
 
 PROBE_TIMEOUT_SECONDS = 1.0
+MAX_NOTE_BYTES = 16_384
 
 Note = Callable[[str], object]
 """A function that receives each observation that is not a problem."""
@@ -60,6 +64,19 @@ async def survey_patiently(
     if any(await asyncio.gather(*(answers(node) for node in epoch.ids if node not in statuses and node not in lost))):
         statuses |= await client.survey(timeout_seconds=seconds)
     return statuses, timed_out - statuses.keys()
+
+
+def noted_damage(config: ClientConfig, silent: Iterable[str]) -> dict[str, str]:
+    """Return the error of each silent node that has stopped because its audit log is damaged.
+
+    Only a client that may use a node's local socket can know that, because the node leaves its note beside the socket.
+    """
+    errors = {}
+    for node in filter(config.sockets.__contains__, silent):
+        with suppress(OperatorError):
+            note = read_binary(config.sockets[node].with_name(DAMAGE_FILE), MAX_NOTE_BYTES)
+            errors[node] = note.decode(errors="replace")
+    return errors
 
 
 async def explain_silences(endpoints: Mapping[str, Endpoint], timed_out: set[str]) -> dict[str, str]:

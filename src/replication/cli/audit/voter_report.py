@@ -18,7 +18,7 @@ from replication.errors import UnknownNodeError, UsageError
 from replication.history.labels import VoteLabel
 from replication.history.report_sources import ReportInput
 from replication.history.summary import Participation, ReportData
-from replication.ui.html import milliseconds
+from replication.ui.html import milliseconds, percent
 from replication.ui.text.labels import label
 
 MAX_NAMED: Final = 10
@@ -109,11 +109,11 @@ class VoterReport:
         if self._labels:
             yield from self._label_tables()
         yield table(
-            "Agreement between voters (0 = never, 1 = always)",
+            "Agreement between voters",
             ("", *(f">{name}" for name in data.voter_ids)),
             [
-                (voter, *("-" if rate is None else f"{rate:.2f}" for rate in rates.values()))
-                for voter, rates in self._agreement().items()
+                (voter, *(percent(*data.pairs.counts(voter, other)) for other in data.voter_ids))
+                for voter in data.voter_ids
             ],
         )
         yield from self._dissent_tables()

@@ -43,7 +43,7 @@ from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions
 from replication.cli.common.main import ExitCode
 from replication.cli.common.options import reject_options
 from replication.cli.common.output import CommandResult, note, table
-from replication.errors import ReplicationError, VerificationError
+from replication.errors import ReplicationError, UnavailableError, VerificationError
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.text.labels import label
 from replication.ui.text.status import ago, describe_shadow_mode, name_shadow_agents
@@ -172,6 +172,8 @@ async def _examine(config: ClientConfig, options: ConnectionOptions) -> tuple[Ob
         if not observed.statuses and observed.is_inconclusive:
             return observed, [], ""
         if not observed.statuses or options.node not in (None, *observed.statuses):
+            if damage := [error for node, error in observed.damage.items() if options.node in (None, node)]:
+                raise UnavailableError(" ".join(damage))
             # Unlike a survey, a normal request raises an error that explains why no node responds.
             late = await client.status(node=options.node)
             observed = replace(observed, statuses={**observed.statuses, options.node or late.node_id: late})

@@ -67,6 +67,9 @@ from replication.protocol.verify.genesis_file import load_genesis
 REPLACED_FILE: Final = "verdicts.replaced"
 """The file in data/ that records the last replacement of a damaged verdict log."""
 
+DAMAGE_FILE: Final = "ledger.db.damage.txt"
+"""The file in data/ with the error that stopped the node, if its audit log was damaged. The next start deletes it."""
+
 
 class NodeDirectory:
     """The paths of the files in a node directory. Creating this object does not access the disk."""

@@ -22,6 +22,7 @@ from replication.protocol.verify.errors import require
 from replication.protocol.verify.export import (
     Export,
     ExportChain,
+    ExportReport,
     Observer,
     VerifiedBlock,
     certified_header,
@@ -29,12 +30,13 @@ from replication.protocol.verify.export import (
 )
 from replication.protocol.verify.replay import AuditLogReplay
 
-Replays = dict[tuple[str, str], tuple[AuditLogReplay, dict[int, tuple[bytes, VerifiedBlock]]]]
+Replays = dict[tuple[str, str], tuple[AuditLogReplay, dict[int, tuple[bytes, VerifiedBlock]], dict[int, set[str]]]]
 """The results of verifying the earlier copies, which later copies reuse.
 
 The key says where a copy starts. It has the hashes of the copy's first block and of the block that approved that block
 as a checkpoint, or twice the same hash for a copy that starts at the genesis. The value has the replay's state after
-the longest such copy, and for each height the SHA-256 of the block's line with the verified block.
+the longest such copy, for each height the SHA-256 of the block's line with the verified block, and for each height the
+proposals whose evidence a copy lacks.
 """
 
 
@@ -50,7 +52,7 @@ class _CopyChain(ExportChain):
 
     def _start(self, first: Export, lines: Iterator[bytes]) -> tuple[AuditLogReplay, Header, Header]:
         replay, header, approval = super()._start(first, lines)
-        replay, self._blocks = self._replays.setdefault((header.hash, approval.hash), (replay, {}))
+        replay, self._blocks, self._erased = self._replays.setdefault((header.hash, approval.hash), (replay, {}, {}))
         return replay, header, approval
 
     def _verify_block(self, line: bytes, parent: Header, replay: AuditLogReplay) -> VerifiedBlock:
@@ -77,13 +79,13 @@ class LogCopy:
     Attributes:
         size: The length of the audit log up to the last verified block, including archived entries.
         head: The hash of the last verified entry.
-        checkpoint: The height of the last archived block, which the copy lacks, or 0.
+        summary: The facts of a copy that was verified completely, or None.
         problem: The reason why the copy is invalid, or an empty string.
     """
 
     size: int = 0
     head: str = ""
-    checkpoint: int = 0
+    summary: ExportReport | None = None
     problem: str = ""
     _is_outgrown: bool = False
     _hashes: dict[int, str] = field(default_factory=dict)
@@ -116,7 +118,7 @@ class LogCopy:
             exports = _CopyChain(known.copy(), observe, attempt)
             try:
                 exports.add_one(next(remaining, b""), remaining)
-                self.checkpoint = exports.finish().checkpoint
+                self.summary = exports.finish()
                 replays |= attempt
                 return
             except VerificationError as error:

@@ -13,7 +13,8 @@ from statistics import median_low
 from typing import Final, NamedTuple
 
 from replication._util.limits import DAY_MS
-from replication.ui.html import moment
+from replication.consensus.analysis import reported_blocs
+from replication.ui.html import moment, percent
 
 PLOT_HEIGHT: Final = 140
 """The height of the chart's plot in pixels. Horizontal positions are percentages, so that text keeps its size."""
@@ -129,9 +130,9 @@ class Pair(NamedTuple):
     compared: int
 
     @property
-    def percent(self) -> int:
-        """The agreement rate, rounded down so that only full agreement is 100."""
-        return 100 * self.agreed // self.compared
+    def percent(self) -> str:
+        """The agreement rate, as `acp audit report` prints it."""
+        return percent(*self)
 
     @property
     def shade(self) -> int:
@@ -167,6 +168,11 @@ class AgreementMatrix:
     def is_unanimous(self) -> bool:
         """Whether no two voters ever disagreed."""
         return all(pair.agreed == pair.compared for row in self.pairs.values() for pair in row.values())
+
+    @property
+    def blocs(self) -> list[list[str]]:
+        """The groups of voters that almost always agree."""
+        return reported_blocs(self.voters, lambda voter, other: self.pairs[voter].get(other, (0, 0)))
 
 
 def agreement_matrix(voters: Sequence[str], counts: Callable[[str, str], tuple[int, int]]) -> AgreementMatrix:

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,6 +22,7 @@ from agent_consensus.formats.escape import RESULT_MARKER
 from replication._util.codec import decode, encode
 from replication.cli.common.main import ExitCode, main
 from replication.errors import VerificationError
+from replication.node.setup.directory import DAMAGE_FILE
 from replication.node.storage.checkpoints import prune
 from replication.protocol.crypto.keys import Signer, SigningKey
 from replication.protocol.schema.blocks import Header
@@ -290,6 +292,37 @@ def test_audit_verify_reports_an_error_as_corruption_only_if_the_node_does(
 ) -> None:
     fake.fail_next(method, status)
     assert verify() == (code, except_for(node_1=result))
+
+
+def test_commands_name_a_stopped_nodes_damage_on_its_host_and_elsewhere_say_how_to_find_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
+        (cluster.directory / "node-1" / "data" / DAMAGE_FILE).write_text("ledger.db is damaged: block 2.")
+
+    def run(*command: str) -> tuple[int, str]:
+        code = main([*command, "--dir", str(cluster.directory), "--timeout", "1"])
+        return code, " ".join("".join(capsys.readouterr()).split())
+
+    for command, expected in (("audit", "verify"), ExitCode.VERIFICATION), (("status",), 6), (("doctor",), 4):
+        code, output = run(*command)
+        assert (code, "ledger.db is damaged: block 2." in output) == (expected, True), output
+    code, output = run("audit", "verify", "--role", "viewer")
+    assert (code, "acp doctor on its host" in output, "block 2" in output) == (ExitCode.UNAVAILABLE, True, False)
+
+
+def test_audit_verify_names_no_proposal_that_only_one_node_reports(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with FakeCluster(tmp_path / "cluster") as fake:
+        fake.serve_log(history(fake, "agent-1", "agent-2"))
+        edit_block(fake.state.exports["node-1"], 3, lambda block: block["entries"][0].update(actor_id="other"))
+        for stopped, proposal in ((), "prop-0002"), (("node-2", "node-3", "node-4"), ""):
+            for voter in stopped:
+                fake.stop(voter)
+            main(["audit", "verify", "--dir", str(fake.directory), "--json"])
+            node = json.loads(capsys.readouterr().out)["nodes"][0]
+            assert (node["first_bad_entry"], node["proposal"]) == (6, proposal)
 
 
 def test_audit_verify_fails_if_no_node_responds(fake: FakeCluster, verify: Verify) -> None:

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import io
-import json
-import sys
-from base64 import b64encode
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from tests.support.protocol.checkpoints import archive_all, installed, new_store
@@ -30,7 +25,6 @@ from replication.protocol.errors import GenesisError, UpgradeNeededError
 from replication.protocol.schema.epochs import Remove, UpdateRules
 from replication.protocol.schema.genesis import parse_genesis
 from replication.protocol.verify.tool_calls.permits import PermitAudit, check_recent_decision
-from replication.ui.console import verifier_main
 from replication.verify import EpochChain, verify_certificate, verify_export
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -124,17 +118,6 @@ def test_backup_is_executed_only_up_to_a_newer_protocol(tmp_path: Path) -> None:
     (tmp_path / "backup").write_bytes(b"\n".join([encode(header), b"", *blocks, b""]))
     with pytest.raises(UpgradeNeededError):
         replayed(tmp_path / "backup", builder.genesis, tmp_path / "ledger.db")
-
-
-def test_console_verifier_reports_a_newer_protocol_as_an_error_and_not_as_a_problem(
-    monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
-) -> None:
-    builder = upgraded()
-    given = b"".join([b64encode(builder.genesis.raw) + b"\n", EpochChain(builder.genesis).text, *builder.export()])
-    monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(given)))
-    monkeypatch.setattr(verifier_main, "NICENESS", 0)
-    verifier_main.main()
-    assert list(json.loads(capsysbinary.readouterr().out)) == ["error"]
 
 
 def test_certificates_and_epochs_of_a_newer_protocol_stay_valid_while_they_verify() -> None:

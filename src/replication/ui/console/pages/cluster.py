@@ -1,9 +1,9 @@
 """The Cluster page, which shows an operator whether the cluster is healthy and whether its voters agree.
 
-The voters, the voting rules and the approvers come from the console's cache, the findings of `acp doctor` from
-`checkup`, and the test of shared dissent from `activity.dissent`. This module reads the rest from the nodes: which
-voters are proven faulty, and how often each two voters agree on calls and on proposals. The page matters most during an
-outage, so it renders without whatever is late.
+The voting rules and the approvers come from the console's cache, the voters and the findings of `acp doctor` from
+`checkup`, and the test of shared dissent from `activity.dissent`. This module reads from the nodes how often each two
+voters agree on calls and on proposals. The page matters most during an outage, so it renders without whatever is late,
+and a live update adds the rest.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import math
 import time
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from starlette.requests import Request
@@ -22,8 +23,7 @@ from starlette.routing import Route
 
 from replication._util.tasks import wait_at_most
 from replication.admin.doctor import policy_status as policies
-from replication.admin.doctor.health import assess
-from replication.api.messages.cluster import ListVotersRequest
+from replication.admin.doctor.silence import noted_damage
 from replication.api.messages.voting import Agreement, GetAgreementRequest
 from replication.consensus.dissent import SharedDissent
 from replication.errors import ReplicationError
@@ -38,10 +38,10 @@ RECENT_CALLS: Final = 200
 
 REFRESH_SECONDS: Final = 5.0
 READ_SECONDS: Final = 3.0
-"""How long the page waits for the nodes before it renders without their data, as it must during an outage."""
+"""How long the nodes may take to send the data for a matrix."""
 
-DISSENT_SECONDS: Final = 1.0
-"""How long the page waits for a test of shared dissent, which then continues in the background."""
+WAIT_SECONDS: Final = 0.3
+"""How long the page waits for the work that it has started, which then continues in the background."""
 
 MAX_DISSENT_PAUSE_SECONDS: Final = 120.0
 DISSENT_PAUSE: Final = 20
@@ -52,14 +52,14 @@ DISSENT_PAUSE: Final = 20
 class _NodeReadings:
     """What the page reads from the nodes. A value is None if it is unavailable."""
 
-    faulty: frozenset[str] | None = None
     calls: AgreementMatrix | None = None
     call_count: int = 0
     proposals: AgreementMatrix | None = None
 
 
 def routes(console: Console) -> list[Route]:
-    """Return the route of the Cluster page."""
+    """Return the route of the Cluster page, and provide what `health.html` needs on every page."""
+    console.templates.globals.update(noted_damage=partial(noted_damage, console.client.config))
     return [Route("/cluster", _ClusterPage(console).show)]
 
 
@@ -67,50 +67,42 @@ class _ClusterPage:
     def __init__(self, console: Console) -> None:
         self._console = console
         self._checkup = Checkup(console.cache)
-        self._lock = asyncio.Lock()
         self._comparison = _NodeReadings()
         self._expires = 0.0
-        self._faulty = frozenset[str]()
         self._dissent: SharedDissent | None = None
         self._dissent_due = 0.0
 
     async def show(self, request: Request) -> Response:
         cache = self._console.cache
-        voters = cache.voters
-        comparison, report, _ = await asyncio.gather(
-            self._compare(voters), self._checkup.report(), self._refresh_dissent(voters)
-        )
-        if comparison.faulty is not None:  # An outage must not clear a proven fault.
-            self._faulty = comparison.faulty
+        work = [self._checkup.refresh()]
+        if time.monotonic() >= self._expires:
+            self._expires = math.inf
+            work.append(cache.start(self._compare(cache.voters)))
+        if time.monotonic() >= self._dissent_due:
+            self._dissent_due = math.inf
+            work.append(cache.start(self._test_dissent(cache.voters)))
+        await asyncio.wait(work, timeout=WAIT_SECONDS)
+        report = self._checkup.report()
+        health = report.health if report else self._checkup.survey()
         return self._console.render(
             request,
             "cluster.html",
-            health=assess(voters, cache.statuses, self._faulty) if voters else None,
-            comparison=comparison,
+            health=health if report or cache.statuses else None,
+            is_verified=report.is_verified if report else health.can_decide,
+            comparison=self._comparison,
             dissent=self._dissent,
             report=report,
             policies=policies,
         )
 
-    async def _compare(self, voters: Sequence[str]) -> _NodeReadings:
-        """Return recent data from the nodes. All browsers share one read."""
-        async with self._lock:
-            if time.monotonic() >= self._expires:
-                comparison = _NodeReadings()
-                await asyncio.gather(
-                    _attempt(self._read_faulty(comparison)),
-                    _attempt(self._read_calls(comparison, voters)),
-                    _attempt(self._read_proposals(comparison, voters)),
-                )
-                self._comparison = comparison
-                self._expires = time.monotonic() + REFRESH_SECONDS
-        return self._comparison
-
-    async def _refresh_dissent(self, voters: Sequence[str]) -> None:
-        """Repeat the test of shared dissent if it is due. On a long audit log, a live update shows the result."""
-        if voters and time.monotonic() >= self._dissent_due:
-            self._dissent_due = math.inf
-            await asyncio.wait([self._console.cache.start(self._test_dissent(voters))], timeout=DISSENT_SECONDS)
+    async def _compare(self, voters: Sequence[str]) -> None:
+        comparison = _NodeReadings()
+        try:
+            await asyncio.gather(
+                _attempt(self._read_calls(comparison, voters)), _attempt(self._read_proposals(comparison, voters))
+            )
+        finally:
+            self._comparison, self._expires = comparison, time.monotonic() + REFRESH_SECONDS
 
     async def _test_dissent(self, voters: Sequence[str]) -> None:
         started = time.monotonic()
@@ -120,10 +112,6 @@ class _ClusterPage:
         finally:
             pause = DISSENT_PAUSE * (time.monotonic() - started)
             self._dissent_due = time.monotonic() + min(max(REFRESH_SECONDS, pause), MAX_DISSENT_PAUSE_SECONDS)
-
-    async def _read_faulty(self, comparison: _NodeReadings) -> None:
-        if (membership := await self._console.cache.ask(ListVotersRequest())).verified:
-            comparison.faulty = frozenset(voter.id for voter in membership.voters if voter.faulty)
 
     async def _read_calls(self, comparison: _NodeReadings, voters: Sequence[str]) -> None:
         page = await list_calls(self._console.client, CallFilter(), limit=RECENT_CALLS)

@@ -23,7 +23,7 @@ def routes(console: Console) -> list[Route]:
         if "cancel" in await console.read_form(request):
             await verifier.cancel()
         else:
-            verifier.start(console.cache.epochs, console.cache.voters[0], console.cache.voters)
+            verifier.start()
         return console.redirect("/audit/verification")
 
     return [Route("/audit/verification", show), Route("/audit/verification", verify, methods=["POST"])]
