@@ -1,4 +1,4 @@
-"""Signing in to the console of `acp dev`."""
+"""Signing in to and out of the console of `acp dev`."""
 
 from __future__ import annotations
 
@@ -58,3 +58,29 @@ def test_proposal_link_from_another_site_opens_only_after_sign_in(dev: Office, o
         page.get_by_role("link").click()
     page.wait_for_url(f"{dev.url}/proposals/{dev.transfer}")
     expect(page.get_by_role("main")).to_contain_text("ACME Ltd")
+
+
+def test_sign_out_reaches_every_tab_and_its_advice_signs_them_in_again(dev: Office, open_page: OpenPage) -> None:
+    page = open_page(signed_in=False).context.new_page()  # The fixture's own page must log no status 403.
+    page.goto(dev.new_link(), wait_until="commit")
+    page.wait_for_url(f"{dev.url}/")
+    unused = dev.new_link()
+    tab = page.context.new_page()
+    tab.goto(f"{dev.url}/agent?name=billing-bot")
+    expect(tab.get_by_role("heading", level=1)).to_contain_text("billing-bot")
+
+    page.get_by_role("button", name="Sign out").click()
+    for each in (page, tab):
+        expect(each.get_by_role("heading", level=1)).to_have_text("Sign in")
+        expect(each.get_by_role("alert")).to_contain_text("press Enter in the terminal of acp dev")
+    assert page.context.cookies() == []
+
+    page.goto(unused, wait_until="commit")
+    expect(tab.get_by_role("heading", level=1)).to_contain_text("billing-bot")
+
+
+def test_open_page_whose_session_has_ended_says_how_to_sign_in(dev: Office, open_page: OpenPage) -> None:
+    page = open_page().context.new_page()
+    page.goto(f"{dev.url}/")
+    page.context.clear_cookies()
+    expect(page.locator("#health")).to_contain_text("You are signed out. To sign in, press Enter")

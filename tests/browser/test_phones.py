@@ -221,6 +221,19 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
     assert "(on behalf of admin)" in shown
 
 
+def test_approver_who_signed_out_is_signed_in_again_only_by_a_tap(team: Team) -> None:
+    page = team.phones["bob"]
+    until(partial(signs_in, page, team.origin))
+    page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_role("alert")).to_contain_text("You are signed out")
+    page.goto(f"{team.origin}/agent?name=agent-3")
+    button = page.get_by_role("button", name="Sign in with this device's key")
+    expect(button).to_be_visible()
+    assert (page.evaluate("isSending"), page.context.cookies()) == (False, [])
+    button.click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text("agent-3")
+
+
 def test_approver_can_add_and_remove_second_device(team: Team) -> None:
     anna = team.phones["anna"]
     (tablet, _) = team.invite("anna", "tablet")
@@ -284,7 +297,8 @@ def test_console_rejects_misused_invitations_and_invalid_sign_ins(team: Team) ->
     assert sign_in(challenge).status == 403
     team.approve(team.propose("governance", "carl", carl.enrollment).id)
     until(lambda: sign_in(challenge).headers.get("location") == "/audit")
-    assert sign_in(challenge, "//evil.example").headers["location"] == "/"
+    for elsewhere in ("//evil.example", "/\\evil.example", "/?\r\nlocation: //evil.example"):
+        assert sign_in(challenge, elsewhere).headers["location"] == "/"
     assert sign_in({**challenge, "challenge": "0" * 64}).status == 403
     paths = (
         "/",

@@ -138,7 +138,7 @@ def test_sample_waits_for_a_denial(laptop: Laptop) -> None:
 def test_restart_after_ctrl_c_or_a_kill_keeps_the_token_and_the_policy(laptop: Laptop) -> None:
     exports = laptop.exports
     laptop.host.run(r"printf '\r' >/tmp/keys")
-    laptop.printed("Sign in again:")
+    laptop.printed("New link")
     for stop, code in ((r"printf '\003' >/tmp/keys", 0), ("docker kill acp-dev", 137)):
         laptop.host.run(stop)
         assert laptop.terminal.wait(check=False).code == code

@@ -55,7 +55,7 @@ class DevCluster:
         return document
 
     def new_link(self) -> str:
-        """Press Enter, and return the new sign-in link. The earlier link or session ends."""
+        """Press Enter, and return the new sign-in link. An unused earlier link expires."""
         assert self.process.stdin is not None
         self.process.stdin.write("\n")
         self.process.stdin.flush()

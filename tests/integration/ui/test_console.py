@@ -77,6 +77,25 @@ def test_get_request_does_not_consume_one_time_sign_in_link(served: RunningConso
     assert Visitor(served.url).sign_in(secret).status == 403
 
 
+def test_sign_out_needs_the_token_and_ends_only_its_own_session(served: RunningConsole, visitor: Visitor) -> None:
+    other = served.visitor()
+    assert [visitor.request("/sign-out", form).status for form in ({}, {"key": other.key(PAGE)})] == [403, 403]
+    assert visitor.request("/").status == 200
+    form = {"key": visitor.key(PAGE)}
+    response = visitor.request("/sign-out", form)
+    assert (response.status, "Max-Age=0" in response.headers["set-cookie"]) == (303, True)
+    kept_cookie = visitor.request("/")
+    assert (kept_cookie.status, "press Enter in the terminal of acp console" in kept_cookie.text) == (403, True)
+    assert visitor.request("/sign-out", form).status == 303, "another tab may sign out again"
+    assert other.request("/").status == 200
+
+
+def test_new_link_in_a_signed_in_browser_ends_its_earlier_session(served: RunningConsole, visitor: Visitor) -> None:
+    earlier = replace(visitor)
+    visitor.sign_in(served.secret)
+    assert (earlier.request("/").status, visitor.request("/").status) == (403, 200)
+
+
 def test_console_rejects_wrong_host_origin_or_csrf_token(visitor: Visitor) -> None:
     form = {"key": visitor.key(PAGE), "vote": "reject"}
     rejected = [
@@ -212,15 +231,22 @@ def test_console_with_its_own_node_down_reports_it_and_reads_from_the_others(clu
         assert (response.status, "Unverified" in response.text) == (200, False)
 
 
-def test_console_command_with_json_prints_a_working_sign_in_link(cluster: FakeCluster) -> None:
+def test_console_command_prints_a_link_at_each_enter_and_keeps_the_sessions(cluster: FakeCluster) -> None:
     where = ["--dir", str(cluster.directory), "--node", "node-1"]
     command = [sys.executable, "-m", "replication.cli", "console", *where, "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        assert process.stdout is not None
-        link = json.loads("".join(iter(process.stdout.readline, "}\n")) + "}")["link"]
-        assert Visitor(link.partition("/enter")[0]).request("/enter?" + link.partition("?")[2]).status == 200
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+
+        def sign_in() -> Visitor:
+            link = json.loads("".join(iter(process.stdout.readline, "}\n")) + "}")["link"]
+            url, _, secret = link.partition("/enter?link=")
+            (visitor := Visitor(url)).sign_in(secret)
+            return visitor
+
+        first = sign_in()
+        print(file=process.stdin, flush=True)
+        statuses = [visitor.request("/").status for visitor in (sign_in(), first)]
         process.terminate()
-    assert process.returncode == ExitCode.OK
+    assert (statuses, process.returncode) == ([200, 200], ExitCode.OK)
 
 
 @pytest.mark.parametrize(

@@ -7,15 +7,17 @@ import contextlib
 import time
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from msgspec import structs
 from tests.support.protocol.recorder import make_genesis
 
 from replication.api.messages.audit import AuditHead
+from replication.api.messages.cluster import PinnedKey
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
-from replication.errors import UnavailableError
+from replication.errors import RemoteError, UnavailableError
 from replication.protocol.verify.epochs import EpochChain
 from replication.ui.console.cache import ConsoleCache
 
@@ -121,3 +123,34 @@ def test_submit_vote_for_a_node_that_is_down_reports_it_and_does_not_retry() -> 
         assert asyncio.all_tasks() == {asyncio.current_task()}
 
     asyncio.run(work())
+
+
+def refused_vote(error: Exception) -> ConsoleCache:
+    """Return a cache through which an approval of `CALL` for node-1 and node-2 has failed."""
+    client: Any = Mock(epoch_chain=lambda: EPOCHS, vote=AsyncMock(side_effect=error))
+    cache = ConsoleCache(client, None)
+    asyncio.run(cache.submit_vote(CALL, ["node-1", "node-2"], VoteValue.APPROVE, ""))
+    return cache
+
+
+def test_problem_of_a_vote_lasts_until_the_audit_log_has_that_voters_vote() -> None:
+    cache = refused_vote(UnavailableError("down"))
+
+    def problems(**values: str) -> list[str] | None:
+        votes = tuple(Mock(voter_id=name.replace("_", "-"), value=value) for name, value in values.items())
+        submitted = cache.submitted_vote(structs.replace(CALL, votes=votes))
+        return submitted and list(submitted.problems)
+
+    assert problems(node_3="approve") == ["node-1", "node-2"]
+    assert problems(node_1="approve") == ["node-2"]
+    assert problems(node_1="approve", node_2="reject") is None, "node-2 was given a final vote in another way"
+
+
+def test_refusal_of_the_consoles_key_lasts_until_the_node_pins_another_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("_matches_epoch", "merge", "set_absent"):
+        monkeypatch.setattr(f"replication.ui.console.cache.{name}", Mock())
+    cache = refused_vote(RemoteError("not pinned", reason="VOTE_NOT_ALLOWED"))
+    cache._set_statuses({"node-1": Mock(pinned_keys=())})
+    assert (cache.forbidden_reason, cache.submitted_vote(CALL).problem) == ("not pinned", "not pinned")
+    cache._set_statuses({"node-1": Mock(pinned_keys=(PinnedKey("carol", "0" * 64),))})
+    assert (cache.forbidden_reason, cache.submitted_vote(CALL)) == ("", None)

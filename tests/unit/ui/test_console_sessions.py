@@ -36,12 +36,21 @@ def test_session_store_rejects_revoked_session_and_expired_link(
     link = sessions.invite("phone")
     late = sessions.invite("tablet")
     session = sessions.enter(link) or ""
-    sessions.revoke("phone")
-    sessions.revoke("phone")  # A repeated revocation is no error.
+    sessions.close(session)
+    sessions.close(session)  # A repeated sign-out is no error.
     assert sessions.session_holder(session) is None
     now = time.time()
     monkeypatch.setattr(time, "time", lambda: now + LINK_SECONDS + 1)
     assert sessions.enter(late) is None
+
+
+def test_further_link_ends_only_the_unused_link(sessions: SessionStore) -> None:
+    first = sessions.enter(sessions.invite("operator")) or ""
+    unused = sessions.invite("operator")
+    second = sessions.enter(sessions.invite("operator")) or ""
+    assert (sessions.enter(unused), *map(sessions.session_holder, (first, second))) == (None, "operator", "operator")
+    sessions.close(first)
+    assert list(map(sessions.session_holder, (first, second))) == [None, "operator"]
 
 
 def test_session_file_is_stored_and_loaded_securely(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Gets the console's sign-in link from `acp dev` to the user's browser.
+"""Gets the console's sign-in link from `acp dev` or `acp console` to the user's browser.
 
 The link works once, and lets its holder vote, so other users of the host must not see it. `open_in_browser` keeps it
 off the browser's command line, and `wait_for_enter` lets the user ask for a new link without disturbing the shell.

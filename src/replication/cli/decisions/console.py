@@ -17,6 +17,7 @@ from replication.api.client import ClientConfig
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.options import JsonOption
 from replication.cli.common.output import CommandResult, note, print_results
+from replication.cli.common.sign_in import wait_for_enter
 from replication.cli.common.signals import run_service
 from replication.errors import CallerError
 from replication.node.setup.log_lines import configure_logging
@@ -63,7 +64,7 @@ def console(
     """Serve the web console for watching agents and voting.
 
     By default, the console is reachable only from this host, and you sign in with a link. You can then propose, and
-    vote for the voter that --node or --node-dir selects.
+    vote for the voter that --node or --node-dir selects. Press Enter for a new link.
 
     With --origin, the console is a shared site where approvers sign votes with their own devices (see `acp admin
     approvers invite`). Run a shared console with a viewer certificate, as a user that cannot read voter keys.
@@ -99,6 +100,7 @@ def console(
             [voter] if voter else [],
             port=port,
             is_forwarded=forwarded,
+            link_requested=wait_for_enter,
             ready=lambda link: print_results(_link_result(link, voter, is_forwarded=forwarded), as_json=as_json),
         )
     configure_logging("warning", "console")
@@ -110,7 +112,7 @@ def _link_result(link: str, voter: str, *, is_forwarded: bool) -> CommandResult:
     message = f"Open the link to sign in. The link works once, and only on this host. {rights}"
     if is_forwarded:
         message = "Open the link on the host to which the port is forwarded. The link works once."
-    return CommandResult({"link": link}, link, messages=message)
+    return CommandResult({"link": link}, link, messages=f"{message} Press Enter for a new link.")
 
 
 def _shared_console_config(options: ConnectionOptions) -> tuple[ClientConfig, ConsoleDirectory]:

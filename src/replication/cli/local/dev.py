@@ -7,11 +7,10 @@ of --sample, and `dev_container` has the additions for a cluster that runs in a 
 
 from __future__ import annotations
 
-import asyncio
 import os
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -32,7 +31,7 @@ from replication.cli.agents.sidecar import parse_listeners
 from replication.cli.common import sign_in
 from replication.cli.common.options import ApproversOption, JsonOption, PolicyOption, RulesOption, is_entered
 from replication.cli.common.output import CommandResult, note, print_results, show
-from replication.cli.common.signals import StoppableRunner, interruptible, until_first_ends
+from replication.cli.common.signals import StoppableRunner, interruptible
 from replication.cli.local import dev_container, dev_policy
 from replication.cli.local.dev_policy import dir_flag_quoted
 from replication.cli.local.dev_sample import run_sample, sample_command
@@ -40,8 +39,7 @@ from replication.cli.local.up import keep_running, prepare_cluster, require_succ
 from replication.errors import CallerError
 from replication.node.setup.config import TimingSettings, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.ui.console.server import OPERATOR, serve_local
-from replication.ui.console.sessions import SessionStore
+from replication.ui.console.server import serve_local
 
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
@@ -196,35 +194,21 @@ async def _serve_console(
     directory: Path, port: int, announce: Callable[[str, bool], None], *, is_forwarded: bool
 ) -> None:
     """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
-    first_link = asyncio.get_running_loop().create_future()
-
-    async def issue_links(links: SessionStore) -> None:
-        announce(await first_link, True)
-        prefix = first_link.result().rpartition("=")[0]
-        while True:
-            await sign_in.wait_for_enter()
-            announce(f"{prefix}={links.invite(OPERATOR)}", False)
-
     config = ClientConfig.from_directory(directory)
-    with tempfile.TemporaryDirectory(prefix="acp-console-") as scratch:
-        links = SessionStore(Path(scratch))
-        voters = list(config.sockets)
-        try:
-            await until_first_ends(
-                serve_local(
-                    config,
-                    voters,
-                    port=port,
-                    is_development=True,
-                    sample_command=dev_container.SAMPLE_COMMAND if is_forwarded else sample_command(directory),
-                    is_forwarded=is_forwarded,
-                    links=links,
-                    ready=first_link.set_result,
-                ),
-                issue_links(links),
-            )
-        finally:
-            remove_file(directory / REDIRECT_FILE)
+    numbers = count()
+    try:
+        await serve_local(
+            config,
+            list(config.sockets),
+            port=port,
+            is_development=True,
+            sample_command=dev_container.SAMPLE_COMMAND if is_forwarded else sample_command(directory),
+            is_forwarded=is_forwarded,
+            link_requested=sign_in.wait_for_enter,
+            ready=lambda link: announce(link, next(numbers) == 0),
+        )
+    finally:
+        remove_file(directory / REDIRECT_FILE)
 
 
 def _refuse_cluster_options(ctx: typer.Context) -> None:
@@ -256,7 +240,7 @@ def _next_steps(directory: Path, sidecar: str) -> Iterator[str]:
 
 
 def _print_link(link: str, introduction: Sequence[str]) -> None:
-    note("Sign in to the console:" if introduction else "The previous link or session has ended. Sign in again:")
+    note("Sign in to the console:" if introduction else "New link (browsers that are signed in stay so):")
     show(f"  {link}")
     advice = "The link works once. Press Enter for a new link, or Ctrl-C to stop."
     note(advice, *sign_in.forwarding_advice(link), *introduction)

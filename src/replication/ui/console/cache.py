@@ -19,7 +19,7 @@ import logging
 import math
 import time
 from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar, cast
 
 from msgspec import structs
@@ -40,6 +40,7 @@ from replication.api.messages.cluster import (
     ClusterStatus,
     ExecutorInfo,
     ListApproversRequest,
+    ListVotersRequest,
     Membership,
     VoterInfo,
     shadow_agents,
@@ -53,13 +54,15 @@ from replication.api.messages.voting import (
 )
 from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
+from replication.policy.needs import Deciders
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.activity.voters import set_absent
 from replication.ui.console.histories import Histories
+from replication.ui.console.problems import explain
 from replication.ui.text.describe import Description, describe_proposal
-from replication.ui.text.status import describe_awaited_approvals
+from replication.ui.text.status import find_vote, has_chosen
 
 T = TypeVar("T")
 
@@ -163,7 +166,7 @@ class ConsoleCache:
         self.was_viewed = asyncio.Event()
         """Whether a user has requested a page since the latest survey."""
         self.forbidden_reason = ""
-        """The node's error message if this console is not allowed to vote, otherwise an empty string."""
+        """The node's error message if this console may not vote, until the node pins other keys. Otherwise empty."""
         self._submitted_votes: dict[str, SubmittedVote] = {}
         """The votes by the digest of their proposal, because a restore of the only voter reuses proposal IDs."""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -189,6 +192,12 @@ class ConsoleCache:
         return tuple(self.epochs.latest.ids)
 
     @property
+    def deciders(self) -> Deciders:
+        """The voters, policies and approvers that determine what an open proposal still needs."""
+        membership = self.membership or _membership(self.epochs.latest)
+        return Deciders(self.epochs, membership, self.approver_policies, self.approvers)
+
+    @property
     def health(self) -> ClusterHealth:
         """The condition of the voters according to the latest survey, without their proven faults."""
         return assess(self.voters, self.statuses)
@@ -201,10 +210,6 @@ class ConsoleCache:
 
     def description(self, proposal: ProposalInfo) -> Description:
         return describe_proposal(proposal, self.epochs)
-
-    def describe_awaited_approvals(self, proposal: ProposalInfo) -> str:
-        """Describe the approvals that nodes with the `approvers` policy are waiting for."""
-        return describe_awaited_approvals(proposal, self.approver_policies, self.approvers, self.max_faulty)
 
     def failed_votes(self, proposal: ProposalInfo) -> dict[str, str]:
         """Return why each node's policy has failed on a proposal, as the node itself reports it."""
@@ -276,14 +281,16 @@ class ConsoleCache:
             self.open = tuple(item for item in current if not item.decided)
         return call
 
-    async def with_calls(self, proposals: Sequence[ProposalInfo]) -> list[ProposalInfo]:
+    async def with_calls(self, proposals: Sequence[ProposalInfo], *, has_evidence: bool = False) -> list[ProposalInfo]:
         """Add the arguments and the verdicts to the calls among some listed proposals.
 
+        With `has_evidence`, every other proposal gets its evidence too.
         A call that was erased, or cannot be verified within `CALL_READ_SECONDS`, is returned without them.
         """
         self._forget_old_calls()
         calls = {item.digest: self._calls[item.digest] for item in proposals if item.digest in self._calls}
-        missing = [item for item in proposals if item.kind is ProposalKind.CALL and item.digest not in calls]
+        wanted = (item for item in proposals if has_evidence or item.kind is ProposalKind.CALL)
+        missing = [item for item in wanted if item.digest not in calls]
         await wait_at_most(CALL_READ_SECONDS, asyncio.gather(*(self._read_call(item, calls) for item in missing)))
         return [
             structs.replace(item, evidence=call.evidence, verdicts=call.verdicts, grant_offers=call.grant_offers)
@@ -308,8 +315,21 @@ class ConsoleCache:
         self._calls = {digest: call for digest, call in self._calls.items() if digest in pending or _is_recent(call)}
 
     def submitted_vote(self, proposal: ProposalInfo) -> SubmittedVote | None:
-        """Return the latest vote that was submitted through this console for a proposal, or None."""
-        return self._submitted_votes.get(proposal.digest)
+        """Return the latest vote that was submitted through this console for a proposal, or None.
+
+        A node can cast a vote although its response was lost, and an operator can vote in another way. A problem
+        therefore lasts only until `proposal` has that voter's vote, and the audit log then speaks for itself.
+        """
+        vote = self._submitted_votes.get(proposal.digest)
+        if vote is None or not vote.problems:
+            return vote
+        problems = {voter: text for voter, text in vote.problems.items() if not self._has_voted(proposal, voter, vote)}
+        return replace(vote, problems=problems) if problems else None
+
+    def _has_voted(self, proposal: ProposalInfo, voter: str, submitted: SubmittedVote) -> bool:
+        """Return whether the audit log has a submitted vote, or another vote that the voter cannot change."""
+        is_final = proposal.decided or not self.rules.allow_vote_change
+        return has_chosen(proposal, voter, submitted.value) or (is_final and find_vote(proposal, voter) is not None)
 
     async def submit_vote(
         self, proposal: ProposalInfo, voters: Sequence[str], value: VoteValue, reason: str
@@ -327,13 +347,13 @@ class ConsoleCache:
             proposal = await self._vote_when_known(proposal, voter, vote.value, reason)
         except ReplicationError as error:
             if error.reason in FORBIDDEN_REASONS:
-                self.forbidden_reason = str(error)
-            if error.reason in SIGNED_REASONS:
+                self.forbidden_reason = vote.problems[voter] = str(error)
+            elif error.reason in SIGNED_REASONS:
                 vote.is_signed = True
             elif isinstance(error, UnavailableError) or error.reason == "DEADLINE_EXCEEDED":
                 vote.problems[voter] = f"{voter} did not respond to the vote. Vote again when it is online."
             else:
-                vote.problems[voter] = str(error)
+                vote.problems[voter] = explain(error)
             return
         vote.is_signed = True
         vote.late_count += any(late.voter_id == voter for late in proposal.late_votes)
@@ -378,20 +398,21 @@ class ConsoleCache:
     async def _refresh(self) -> None:
         started = time.monotonic()
         await self.read_approvers()  # Every read also updates `epochs`.
-        self.membership = _membership(self.epochs.latest)
+        voters = await self.ask(ListVotersRequest())
+        self.membership = voters if voters.verified else _membership(self.epochs.latest)
         request = ListProposalsRequest(ProposalStatus.OPEN, MAX_PAGE_SIZE)
         pages = [await self.ask(request)]
         while pages[-1].next and pages[-1].verified:  # One node could invent pages without end.
             pages.append(await self.ask(structs.replace(request, after=pages[-1].next)))
         self.open = tuple(item for page in pages for item in page.items)
         decided = (await self.decisions("", SEARCHED_DECISIONS)).items
-        self.recent_decisions = tuple(sorted(decided, key=lambda item: -item.decided_ms)[:RECENT_DECISIONS])
+        self.recent_decisions = tuple(sorted(decided, key=lambda item: -item.decided_ms))
         self._refreshed_at = started
         self.read_error = ""
 
     def _set_read_error(self, error: ReplicationError) -> None:
         _log.info("the cluster is unreachable: %s", error)
-        self.read_error = str(error)
+        self.read_error = explain(error)
 
     async def _survey_forever(self) -> None:
         while True:
@@ -415,6 +436,12 @@ class ConsoleCache:
             self._is_stale.set()  # An outage adds no audit entry.
         is_outage = len(reported) < self.epochs.latest.quorum and not self.is_verified(math.inf)
         set_absent(self.client, set(self.voters) - reported.keys() if is_outage else set())
+        if self.forbidden_reason and _pins(statuses) != _pins(self.statuses):
+            votes = self._submitted_votes.items()
+            self._submitted_votes = {
+                digest: vote for digest, vote in votes if self.forbidden_reason not in vote.problem
+            }
+            self.forbidden_reason = ""
         self.statuses = statuses
         self.overview = merge(statuses, preferred=self.own_node) if statuses else None
         policies = self.approver_policies | {node: status.approver_policy for node, status in statuses.items()}
@@ -431,6 +458,10 @@ def _membership(epoch: Epoch) -> Membership:
         voters,
         tuple(ExecutorInfo(identity.id, identity.public_key) for identity in epoch.executors),
     )
+
+
+def _pins(statuses: Mapping[str, ClusterStatus]) -> set[object]:
+    return {(node, key) for node, status in statuses.items() for key in status.pinned_keys}
 
 
 def _matches_epoch(status: ClusterStatus, epoch: Epoch) -> bool:

@@ -32,9 +32,10 @@ from replication.errors import NotFoundError, ReplicationError, UsageError
 from replication.protocol.schema.tool_calls.grants import Grant
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
-from replication.ui.console.sessions import SESSION_SECONDS
+from replication.ui.console.problems import explain
+from replication.ui.console.sessions import SESSION_SECONDS, SessionStore
 from replication.ui.html import templates
-from replication.ui.text import passages, review, status
+from replication.ui.text import passages, review, status, votes
 from replication.ui.text.agents import call_outcome
 from replication.ui.text.calls import preview_call, render_name, render_value
 from replication.ui.text.labels import tone
@@ -82,7 +83,7 @@ class SignIn(Protocol):
     """A way to sign in, which determines the rights of its users."""
 
     def routes(self) -> list[Route]:
-        """Return the routes for signing in."""
+        """Return the routes for signing in and out."""
 
     def user(self, request: Request) -> ConsoleUser | None:
         """Return the user who sent a request, or None if the request is not authenticated."""
@@ -121,6 +122,7 @@ class Console:
             status=status,
             review_text=review,
             passage_text=passages,
+            vote_text=votes,
             base_path=self.base_path,
             url=self.url,
             cache=cache,
@@ -163,18 +165,26 @@ class Console:
         return request.cookies.get(self._cookie, "")
 
     def start_session(self, session: str, path: str) -> Response:
-        """Return a redirect to `path` that sets the session cookie."""
+        """Return a redirect to `path` that sets the session cookie, or deletes it if `session` is empty."""
         response = self.redirect(path)
         response.set_cookie(
             self._cookie,
             session,
-            max_age=SESSION_SECONDS,
+            max_age=SESSION_SECONDS if session else 0,
             httponly=True,
             samesite="strict",
             secure=self._is_secure,
             path=f"{self.base_path}/",
         )
         return response
+
+    async def sign_out(self, sessions: SessionStore, request: Request) -> Response:
+        """End a request's session. The fragment of the redirect makes `console.js` tell the browser's other tabs."""
+        if sessions.session_holder(session := self.session_of(request)):
+            with suppress(NotSignedInError):  # The approver's device was removed.
+                await self.read_form(request)
+            sessions.close(session)
+        return self.start_session("", "/#signed-out")
 
     def require_user(self, request: Request) -> ConsoleUser:
         """Return the user who sent a request, or raise `NotSignedInError`."""
@@ -197,7 +207,7 @@ class Console:
             return await self.cache.ask(GetProposalRequest(proposal_id))
         except (NotFoundError, UsageError) as error:
             if error.reason == "ARCHIVED":
-                raise HTTPException(410, str(error)) from None
+                raise HTTPException(410, explain(error)) from None
             raise HTTPException(404, "Proposal not found. It may be from a previous cluster.") from None
 
     async def find_grant(self, proposal_id: str, grant: Grant, signers: Sequence[str]) -> ProposalInfo:
@@ -210,8 +220,8 @@ class Console:
         proposal = await self.find_proposal(proposal_id)
         if not proposal.verified or proposal.grant != grant:
             raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested grant. Try again.")
-        votes = [find_vote(proposal, signer) for signer in signers]
-        if not proposal.approved and (proposal.decided or all(vote and vote.value != "approve" for vote in votes)):
+        cast = [find_vote(proposal, signer) for signer in signers]
+        if not proposal.approved and (proposal.decided or all(vote and vote.value != "approve" for vote in cast)):
             raise HTTPException(
                 409, f"You can no longer approve {proposal.id}, so the call was not allowed. Choose another date."
             )
@@ -264,9 +274,9 @@ def record_text(record: object) -> Escaped:
 
 
 async def parse_form(request: Request) -> dict[str, str]:
-    """Parse a URL-encoded form body, keeping the first value of each field."""
+    """Parse a URL-encoded form body, keeping the first value of each field. Browsers send line breaks as CRLF."""
     try:
         fields = parse_qs((await request.body()).decode(), max_num_fields=MAX_FORM_FIELDS)
     except (ClientDisconnect, ValueError):
         raise HTTPException(400, "The submitted form is malformed or too large.") from None
-    return {name: values[0] for name, values in fields.items()}
+    return {name: values[0].replace("\r\n", "\n") for name, values in fields.items()}

@@ -13,6 +13,7 @@ import secrets
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -52,6 +53,9 @@ T = TypeVar("T")
 
 CHALLENGE_SECONDS: Final = 300
 """The interval at which the sign-in challenge changes. The previous challenge is still accepted."""
+
+_OWN_PAGE: Final = re.compile(r"(/|(/[a-z0-9-]+)+)(\?[!-~]*)?")
+"""A path with its query that cannot lead to another site."""
 
 
 class ConsoleDirectory:
@@ -127,6 +131,7 @@ class DeviceSignIn:
             Route("/enter", self.invitation),
             Route("/enter", self.device_request, methods=["POST"]),
             Route("/sign-in", self.sign_in, methods=["POST"]),
+            Route("/sign-out", partial(self._console.sign_out, self._directory.sessions), methods=["POST"]),
             Route("/reasons", self.masked_reason, methods=["POST"]),
             Route("/statements", self.submit, methods=["POST"]),
             Route("/grant-requests", self.request_grant, methods=["POST"]),
@@ -177,10 +182,10 @@ class DeviceSignIn:
         proof = decode_signed(form, _SignedChallenge)
         inputs = (signing_input("signin", self._challenge(age)) for age in (0, 1))
         if not any(verify(proof.key, proof.signature, message) for message in inputs):
-            raise HTTPException(403, "The sign-in page has expired. Open your link again.")
+            raise HTTPException(403, "The sign-in page has expired. Go to the Inbox, and sign in again.")
         self._require_enrolled(proof.key)
         next_path = form.get("next", "")
-        path = next_path if re.fullmatch(r"(/[a-z0-9-]+)+", next_path) else "/"  # Prevents an open redirect.
+        path = next_path if _OWN_PAGE.fullmatch(next_path) else "/"
         return self._console.start_session(self._directory.sessions.open(proof.key.hex()), path)
 
     async def masked_reason(self, request: Request) -> Response:
@@ -263,7 +268,7 @@ async def forward_statement(console: Console, user: ConsoleUser | None, statemen
     """
     if user is None or user.key != statement.key:
         raise HTTPException(
-            403, "This device is not signed in, so nothing was submitted. Reload the page and try again."
+            403, "This device is not signed in, so nothing was submitted. Go to the Inbox, and sign in again."
         )
     if not statement.verifies():
         raise HTTPException(403, "The signature does not match this device's key.")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -18,7 +19,8 @@ from replication.ui.console.sessions import SessionStore, csrf_token
 USED_LINK: Final = "This link has expired or was already used."
 
 _OPEN_PAGE: Final = """<!doctype html><html lang="en"><title>Sign in</title><script src="/open.js"></script>
-<p>Sign in with the link that <code>acp dev</code> printed, and then reload this page. It needs JavaScript."""
+<p>Sign in with the link that <code>acp dev</code> printed, and then reload this page. It needs JavaScript.
+For a new link, press Enter in the terminal of <code>acp dev</code>."""
 _OPEN_SCRIPT: Final = """const base = localStorage.getItem("base");
 if (base) location.replace(base + location.pathname);"""
 
@@ -58,9 +60,16 @@ class LinkSignIn:
         self._voters = voters
         role = identity_from_certificate(console.client.config.certificate).role
         self._may_propose = bool(voters) or role in OPERATORS
+        command = "acp dev" if console.is_development else "acp console"
+        self._step = f"To sign in, press Enter in the terminal of {command}, or restart it, and open the new link."
+        console.templates.globals.update(sign_in_step=self._step)
 
     def routes(self) -> list[Route]:
-        return [Route("/enter", self._form), Route("/enter", self._enter, methods=["POST"])]
+        return [
+            Route("/enter", self._form),
+            Route("/enter", self._enter, methods=["POST"]),
+            Route("/sign-out", partial(self._console.sign_out, self._sessions), methods=["POST"]),
+        ]
 
     def user(self, request: Request) -> ConsoleUser | None:
         session = self._console.session_of(request)
@@ -80,8 +89,8 @@ class LinkSignIn:
         """Exchange a sign-in link for a session cookie."""
         session = self._sessions.enter((await parse_form(request)).get("link", ""))
         if session is not None:
+            self._sessions.close(self._console.session_of(request))  # Sign out could no longer end it.
             return self._console.start_session(session, "/")
         if self.user(request):  # The operator opened the same link again.
             return self._console.redirect("/")
-        fix = "Press Enter in the terminal of acp dev" if self._console.is_development else "Restart acp console"
-        raise HTTPException(403, f"{USED_LINK} {fix} to get a new link.")
+        raise HTTPException(403, f"{USED_LINK} {self._step}")

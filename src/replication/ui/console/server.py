@@ -7,12 +7,13 @@ tie an approver's device key to that origin. Both then open the socket, start th
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import secrets
 import socket
 import ssl
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -24,6 +25,7 @@ from replication._util.host.systemd import notify_ready
 from replication._util.http import serve_http
 from replication._util.listener import listening
 from replication._util.paths import require_exclusive
+from replication._util.tasks import run_together
 from replication._util.tls_files import pem_path
 from replication.admin.enrollment.addresses import pick_free_ports
 from replication.api.client import AsyncClient, ClientConfig
@@ -123,6 +125,7 @@ async def serve_local(
     sample_command: str = "",
     is_forwarded: bool = False,
     links: SessionStore | None = None,
+    link_requested: Callable[[], Awaitable[object]] = asyncio.Future,
     ready: Callable[[str], object],
 ) -> None:
     """Serve a console for the operator of this host until the task is canceled.
@@ -136,7 +139,8 @@ async def serve_local(
         is_forwarded: Whether to listen on all interfaces, because a container engine forwards the port to the
             loopback interface of the browser's host.
         links: The store of sign-in links, with which the caller can create more links. Defaults to a temporary store.
-        ready: A function that receives a single-use sign-in link once the console is listening.
+        link_requested: A function that waits until the user asks for another sign-in link. By default, nobody can.
+        ready: A function that receives each single-use sign-in link, and the first once the console is listening.
 
     Raises:
         OperatorError: The port cannot be used.
@@ -152,6 +156,7 @@ async def serve_local(
             address,
             lambda console: LinkSignIn(console, sessions, tuple(voters)),
             lambda: ready(f"{address.url}/enter?link={sessions.invite(OPERATOR)}"),
+            link_requested=link_requested,
             own_node=voters[0] if len(voters) == 1 else None,
             is_development=is_development,
             sample_command=sample_command,
@@ -186,10 +191,18 @@ async def _serve(
     sign_in: Callable[[Console], SignIn],
     ready: Callable[[], object],
     *,
+    link_requested: Callable[[], Awaitable[object]] = asyncio.Future,
     own_node: str | None = None,
     is_development: bool = False,
     sample_command: str = "",
 ) -> None:
+    async def announce() -> None:
+        ready()
+        notify_ready()
+        while True:
+            await link_requested()
+            ready()
+
     tls = _tls(address)
     with listening(address.listen, "--port or --listen", 0o660) as listener:
         # Without retries, pages show immediately that the node is down or cannot commit a vote.
@@ -197,10 +210,9 @@ async def _serve(
             cache = ConsoleCache(client, own_node)
             console = Console(cache, address.url, sign_in, is_development=is_development, sample_command=sample_command)
             async with cache.running():
-                ready()
-                notify_ready()
                 public = proposal_links(address.url) if is_development else []
-                await serve_http(SecurityMiddleware(application(console), address.url, public), listener, tls=tls)
+                app = SecurityMiddleware(application(console), address.url, public)
+                await run_together((announce(), serve_http(app, listener, tls=tls)))
 
 
 def _tls(address: ConsoleAddress) -> ssl.SSLContext | None:

@@ -85,7 +85,7 @@ async function stopAgent(form) {
   const failed = (await Promise.allSettled(approvals.map(approve))).find((result) => result.reason);
   // A vote also fails if other votes have stopped the agent first. Then nothing is left to sign.
   if (failed && (await ask({})).length !== 0) throw failed.reason;
-  location.assign(form.dataset.stop);
+  location.assign(form.dataset.stop + (answer.length === 0 ? "&after=stale" : ""));
 }
 
 // The fields that complete an approval.
@@ -108,6 +108,7 @@ async function signedVotes(form, button) {
 async function send(form, button) {
   const record = JSON.parse(form.dataset.record);
   if (record.type === "device") record.label = form.elements.label.value;
+  if (record.type === "signin") form.elements.next.value += location.search;
   if (record.type === "approval") Object.assign(record, await chosenVote(form, button));
   const pair = await (record.type === "device" ? newKey() : enrolledKey());
   form.elements.signed.value = await signed(pair, record);
@@ -145,5 +146,6 @@ document.addEventListener("submit", (event) => {
 storedKey().then((pair) => {
   if (!pair) return;
   for (const part of document.querySelectorAll("[data-with-key]")) part.hidden = part.dataset.withKey === "hide";
-  document.querySelector("#at-once button")?.click();
+  // After Sign out, only the user's own tap signs in again (see console.js).
+  if (!localStorage.getItem("signed-out")) document.querySelector("#at-once button")?.click();
 });

@@ -28,7 +28,7 @@ async function load(request, advice = "") {
   let fresh, problem;
   try {
     fresh = await readPage(await request());
-    if (!fresh.getElementById("inbox")) problem = fresh.getElementById("problem")?.textContent ?? "Reload the page to sign in again.";
+    if (!fresh.getElementById("inbox")) problem = fresh.getElementById("problem")?.textContent ?? "Reload the page.";
   } catch (error) {
     problem = error.name === "Error" ? error.message : `The console did not respond. ${advice}`;
   }
