@@ -3,7 +3,7 @@
 The programs are in `.venv-clients`, or in the directory that `CLIENTS_DIR` names:
 
     node_modules/   the npm packages of `package.json`
-    programs/bin/   Node.js, Temporal, Traefik, Caddy, OPA and llama.cpp from conda-forge
+    programs/bin/   Node.js, Temporal, Traefik, Caddy, OPA, llama.cpp, Firefox and geckodriver from conda-forge
     model.gguf      the language model that `small_model.py` downloads
 
 A test whose program is missing reports NOT RUN. The fixtures have session scope, so any other fixture can use them.
