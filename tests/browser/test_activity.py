@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import status_of
+from tests.browser.checks import PageErrors, status_of
 from tests.browser.conftest import OpenPage
 from tests.browser.office import LEAKED_KEY, Conversation, Office
 
@@ -106,8 +106,40 @@ def test_timeline_with_hostile_text_opens_by_keyboard_and_shows_calls_in_order(
         "outvoted=no",
         "cursor=x",
         "agent=a//b",
-        "conversation=c",
+        "order=x",
     ],
 )
 def test_activity_with_invalid_filter_is_an_error_instead_of_a_wider_list(page: Page, dev: Office, query: str) -> None:
     assert status_of(page, f"{dev.url}/activity?{query}") == 400
+
+
+def test_mistake_keeps_the_form_and_gets_a_hint(
+    page: Page, dev: Office, page_errors: dict[Page, PageErrors], check_page: Callable[..., None]
+) -> None:
+    page.goto(f"{dev.url}/activity?tool=transfer_funds&q=invoice")
+    page.get_by_label("Agent", exact=True).fill("billing-bot//")
+    page.get_by_role("button", name="Apply filters").click()
+    expect(page.locator("form #hint")).to_contain_text("is not an agent name")
+    assert all("400" in error for error in page_errors[page].take())
+    expect(page.get_by_label("Tool", exact=True)).to_have_value("transfer_funds")
+    expect(page.locator("main [name=q]")).to_have_value("invoice")
+    page.get_by_label("Agent", exact=True).fill("billing-bot ")
+    page.get_by_label("Tool", exact=True).fill("transfer_funds ")
+    page.locator("main [name=q]").fill(f" {dev.transfer.upper()} ")
+    page.get_by_role("button", name="Apply filters").click()
+    expect(page.locator(f"{ROWS} > summary > .outcome")).to_have_text(["Pending"])
+    check_page(page)
+
+
+def test_long_conversation_opens_at_its_first_call_and_is_found_without_its_agent(page: Page, dev: Office) -> None:
+    tools = [f"read_part_{number}" for number in range(PAGE_SIZE + 2)]
+    permits = dev.permits()
+    for tool in tools:
+        permits.permit("novelist", tool, {}, conversation="saga")
+    page.goto(f"{dev.url}/activity?conversation=saga")
+    page.locator(".who a").first.click()
+    expect(page.locator(".what b")).to_have_text(tools[:PAGE_SIZE])
+    page.get_by_role("link", name="Later calls").click()
+    expect(page.locator(".what b")).to_have_text(tools[PAGE_SIZE:])
+    page.get_by_role("link", name="Show the newest first").click()
+    expect(page.locator(".what b")).to_have_text(tools[::-1][:PAGE_SIZE])

@@ -53,6 +53,8 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
     page.get_by_role("button", name="Yes, revoke").click()
     expect(page.locator("#decided")).to_contain_text("was revoked")
     dev.decide(conversation.pending("send_email", to="lee@example.org", body="Three"), "reject")
+    page.goto(f"{dev.url}/agent?name=mail-bot")
+    expect(page.locator(".lately li").filter(has_text="grant to=")).to_contain_text("No longer in force")
 
 
 def test_only_the_selected_value_is_granted_also_without_javascript(dev: Office, open_page: Any) -> None:
@@ -64,6 +66,11 @@ def test_only_the_selected_value_is_granted_also_without_javascript(dev: Office,
     page.get_by_role("button", name="Allow and grant").press("Enter")
     page.wait_for_url("**/grants?*")
     assert [grant.value for grant in until(lambda: grants_of(dev, "list-bot"))] == ['"lee@example.org"']
+    for words, count in ("LIST-bot lee@ ", 1), ("list-bot eve@", 0):
+        page.locator("main [name=q]").fill(words)
+        page.get_by_role("button", name="Search the grants").click()
+        expect(page.locator("#in-force li")).to_have_count(count)
+    expect(page.locator("#empty")).to_have_text("No grant in force matches")
 
 
 def test_invalid_choice_and_allow_once_grant_nothing(dev: Office, page: Page) -> None:
@@ -96,3 +103,8 @@ def test_limits_page_shows_what_is_used_and_left(dev: Office, page: Page, check_
     check_page("/limits")
     dev.decide(call, "approve")
     expect(total).to_contain_text("920.5 used 79.5 left")
+    page.locator("main [name=q]").fill("KIM")
+    page.get_by_role("button", name="Search the limits").click()
+    expect(page.locator(".limit h3")).to_have_text(["<b>kim</b>"])
+    page.goto(f"{dev.url}/activity?agent=refund-bot&outcome=allowed")
+    expect(page.locator("#calls summary > .outcome")).to_have_text(["Allowed"] * 3)

@@ -11,7 +11,7 @@ those totals being current, because the ledger checks them again.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -22,8 +22,9 @@ from msgspec import structs
 
 from replication._util.grouping import group_by_key
 from replication._util.limits import truncate_text
+from replication._util.search import Search
 from replication.api.messages.health import LedgerRefusal
-from replication.api.messages.tool_calls.permits import LimitUsage
+from replication.api.messages.tool_calls.permits import MAX_LISTED_VALUES, LimitUsage
 from replication.policy.checks.explanations import reason_for
 from replication.policy.checks.findings import Finding
 from replication.policy.checks.labels import restricts
@@ -34,10 +35,15 @@ from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.tool_calls.totals import MAX_BUCKETS, Totals
 from replication.protocol.schema.call_masks import keyed_digest
-from replication.protocol.schema.tool_calls.charges import MAX_CHARGES, Charge, format_amount
+from replication.protocol.schema.tool_calls.charges import (
+    MAX_CHARGES,
+    Charge,
+    format_amount,
+    unknown_value,
+    value_digest,
+)
 from replication.protocol.schema.tool_calls.permits import PermitRequest
 
-MAX_LISTED_VALUES: Final = 10
 MAX_CACHED_CALLS: Final = 4096
 
 _FULL: Final = "has too many values of per to count another"
@@ -60,7 +66,7 @@ class Limits:
 
     def __init__(self, policy_set: PolicySet | None) -> None:
         self._values: dict[str, str] = {}
-        """The values of `per` that this voter has seen since it started, by digest. The ledger has only the digests."""
+        """The masked values of `per` that this voter knows, by digest. The ledger has only the digests."""
         self._names: dict[str, str] = {}
         """The name that the ledger has for each total of a password, by the plain digest that it must not have."""
         self.configure(policy_set)
@@ -87,7 +93,8 @@ class Limits:
             raise LimitError(f"{len(covering)} limits cover the tool, but at most {MAX_CHARGES} can")
         # Forget the values that no longer have a total, so that the table stays bounded.
         if len(self._values) >= 2 * MAX_BUCKETS:
-            self._values = {per: self._values[per] for _, per, _ in _live_totals(totals) if per in self._values}
+            live = (_per_of(key) for key in totals.buckets if totals.used(key))
+            self._values = {per: self._values[per] for per in live if per in self._values}
             self._names = {digest: per for digest, per in self._names.items() if per in self._values}
         values = CallValues(request)
         charges = []
@@ -149,14 +156,35 @@ class Limits:
             excess=tuple(excess),
         )
 
-    def usage(self, totals: Totals) -> Iterator[LimitUsage]:
+    def values_of(self, charges: Iterable[Charge]) -> list[tuple[Charge, str]]:
+        """Return those charges that have a known value of `per`, each with that value."""
+        return [(charge, self._values[charge.per]) for charge in charges if charge.per and charge.per in self._values]
+
+    def recall(self, values: dict[str, str]) -> None:
+        """Add the values of `per` from before a restart, by digest."""
+        self._values = values | self._values
+
+    def usage(self, totals: Totals, words: str = "", digests: Collection[str] = ()) -> Iterator[LimitUsage]:
         """Yield how much of each enforced limit is used.
 
-        A limit with `per` yields one item for each of its most used values, in descending order of use.
+        A limit with `per` yields one item for each of its most used values, in descending order of use, or else one
+        item without a value. `words` is a search among the values, whose exact matches come first. `digests` selects
+        values instead.
         """
-        by_limit = group_by_key((limit_id, (used, per)) for limit_id, per, used in _live_totals(totals))
+        search = Search.parse(words)
+        keys = group_by_key((key.partition(" ")[0], key) for key in totals.buckets)
         for limit in self.enforced:
-            for used, per in nlargest(MAX_LISTED_VALUES, by_limit.get(limit.id, ())) or [(0, "")]:
+            typed = {value_digest(limit.id, text): text for text in (search.text, *search.text.split()) if text}
+            values = self._values | typed
+            wanted = {_per_of(key): key for key in keys.get(limit.id, ())}
+            if limit.per is not None and digests:
+                wanted = {per: wanted[per] for per in digests if per in wanted}
+            elif limit.per is not None and search:
+                about = "\n".join((limit.description, *limit.agents))
+                named = ((per, values.get(per) or unknown_value(per)) for per in wanted)
+                wanted = {per: wanted[per] for per, value in named if search.matches((about, value))}
+            live = ((per in typed, used, per) for per, key in wanted.items() if (used := totals.used(key)))
+            for _, used, per in nlargest(len(digests) or MAX_LISTED_VALUES, live) or [(False, 0, "")]:
                 yield LimitUsage(
                     id=limit.id,
                     name=limit.name,
@@ -168,7 +196,7 @@ class Limits:
                     left=format_amount(max(limit.max - used, 0)),
                     per=limit.settings.per or "",
                     value_digest=per,
-                    value=self._values.get(per, f"#{per[:12]}" if per else ""),
+                    value=values.get(per, unknown_value(per)),
                 )
 
     def refusals(self, totals: Totals) -> Iterator[LedgerRefusal]:
@@ -179,12 +207,9 @@ class Limits:
                 yield LedgerRefusal(operation, Reason.NOT_WITHIN_LIMIT, f"the limit {_FULL}")
 
 
-def _live_totals(totals: Totals) -> Iterator[tuple[str, str, int]]:
-    """Yield the limit's ID, the digest of `per` and the amount of each total above zero."""
-    for key in totals.buckets:
-        if used := totals.used(key):
-            limit_id, _, per = key.split(" ")
-            yield limit_id, per, used
+def _per_of(key: str) -> str:
+    """Return the digest of `per` in a `Charge.key`."""
+    return key.rpartition(" ")[2]
 
 
 def _objection(limit: Limit, charge: Charge, totals: Totals) -> Finding | None:

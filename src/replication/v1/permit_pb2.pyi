@@ -262,6 +262,7 @@ class ListVerdictsRequest(_message.Message):
     IS_FORWARD_FIELD_NUMBER: _builtins.int
     ONLY_REJECTED_REVIEWS_FIELD_NUMBER: _builtins.int
     CONVERSATION_FIELD_NUMBER: _builtins.int
+    WORDS_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """The maximum number of verdicts to return, up to 500. The default is 100."""
     position: _builtins.int
@@ -284,6 +285,10 @@ class ListVerdictsRequest(_message.Message):
     """
     conversation: _builtins.str
     """The conversation ID to filter by. Agents choose their IDs, so set `agent` too."""
+    words: _builtins.str
+    """Words that must all be part of the agent, the tool, the conversation ID or the arguments, in any case. A date
+    matches the time of the verdict, a proposal ID the reviewed call, and the ID of any voter an objection.
+    """
     @_builtins.property
     def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The verdicts to filter by: "allow", "deny", "review" or "error". A verdict in shadow mode also matches by the
@@ -303,10 +308,11 @@ class ListVerdictsRequest(_message.Message):
         is_forward: _builtins.bool = ...,
         only_rejected_reviews: _builtins.bool = ...,
         conversation: _builtins.str = ...,
+        words: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "conversation", b"conversation", "is_forward", b"is_forward", "only_rejected_reviews", b"only_rejected_reviews", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["agent", b"agent", "conversation", b"conversation", "is_forward", b"is_forward", "only_rejected_reviews", b"only_rejected_reviews", "page_size", b"page_size", "position", b"position", "since_ms", b"since_ms", "tool", b"tool", "until_ms", b"until_ms", "values", b"values", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -326,6 +332,8 @@ class VerdictPage(_message.Message):
     DELETED_END_FIELD_NUMBER: _builtins.int
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     OMITS_ARGUMENTS_FIELD_NUMBER: _builtins.int
+    IS_SEARCHED_FIELD_NUMBER: _builtins.int
+    REACHED_MS_FIELD_NUMBER: _builtins.int
     next: _builtins.int
     """The `position` of the next page. At the end of a forward search, it is where later verdicts will appear."""
     has_more: _builtins.bool
@@ -340,6 +348,10 @@ class VerdictPage(_message.Message):
     """How long the node keeps the verdicts of its largest account, at the rate so far."""
     omits_arguments: _builtins.bool
     """Whether the node's setting `permits.log_arguments` is false."""
+    is_searched: _builtins.bool
+    """Whether the node has applied the request's `words`."""
+    reached_ms: _builtins.int
+    """The time of the verdicts at which the node stopped looking before the page was full, or 0."""
     @_builtins.property
     def verdicts(self) -> _containers.RepeatedCompositeFieldContainer[Global___LoggedVerdict]:
         """The matching verdicts, in the order of the query."""
@@ -355,10 +367,12 @@ class VerdictPage(_message.Message):
         deleted_end: _builtins.int = ...,
         retention_ms: _builtins.int = ...,
         omits_arguments: _builtins.bool = ...,
+        is_searched: _builtins.bool = ...,
+        reached_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_end", b"deleted_end", "epoch", b"epoch", "has_more", b"has_more", "next", b"next", "now_ms", b"now_ms", "omits_arguments", b"omits_arguments", "retention_ms", b"retention_ms", "verdicts", b"verdicts"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted_end", b"deleted_end", "epoch", b"epoch", "has_more", b"has_more", "is_searched", b"is_searched", "next", b"next", "now_ms", b"now_ms", "omits_arguments", b"omits_arguments", "reached_ms", b"reached_ms", "retention_ms", b"retention_ms", "verdicts", b"verdicts"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -636,12 +650,25 @@ class ListLimitsRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    WORDS_FIELD_NUMBER: _builtins.int
+    VALUE_DIGESTS_FIELD_NUMBER: _builtins.int
+    words: _builtins.str
+    """Words that must all be part of a limit's description, its agents or the value of `per`, in any case. A value that
+    the node knows only by its digest is found by its exact text.
+    """
+    @_builtins.property
+    def value_digests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The digests of the values of `per` to list in place of the fullest ones, at most 500."""
+
     def __init__(
         self,
+        *,
+        words: _builtins.str = ...,
+        value_digests: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["value_digests", b"value_digests", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -659,7 +686,9 @@ class LimitList(_message.Message):
     """The ID of the node."""
     @_builtins.property
     def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUsage]:
-        """The limits. A limit with `per` has an item for each of its 10 fullest values, fullest first."""
+        """The limits. A limit with `per` has an item for each of its 10 fullest values that match the request,
+        fullest first. Without such a value, it has one item without a digest.
+        """
 
     def __init__(
         self,
@@ -707,7 +736,7 @@ class LimitUsage(_message.Message):
     per: _builtins.str
     """The expression that divides the limit, if any."""
     value: _builtins.str
-    """The value of `per`, which a caller chose. Until the node has seen it, this is `#` and the start of its digest."""
+    """The value of `per`, which a caller chose. If the node does not know it, this is `#` and the start of its digest."""
     value_digest: _builtins.str
     """The digest under which the ledger counts the value of `per`."""
     id: _builtins.str
@@ -803,10 +832,15 @@ class ListSeenAgentsRequest(_message.Message):
     AFTER_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
+    INHERITS_FIELD_NUMBER: _builtins.int
     after: _builtins.str
     """The name after which the page starts."""
     page_size: _builtins.int
     """The maximum number of agents to return. A page has at most 100 agents."""
+    inherits: _builtins.str
+    """"terminate", "quarantine" or "restrict": list the agents that such a hold on another name reaches. The last agent
+    of a page that has more can be any agent, which marks how far the node has searched.
+    """
     @_builtins.property
     def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Up to 500 texts, with one of which each name starts. If the list is empty, every name matches."""
@@ -822,10 +856,11 @@ class ListSeenAgentsRequest(_message.Message):
         after: _builtins.str = ...,
         page_size: _builtins.int = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        inherits: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "names", b"names", "page_size", b"page_size", "prefixes", b"prefixes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "inherits", b"inherits", "names", b"names", "page_size", b"page_size", "prefixes", b"prefixes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1238,23 +1238,23 @@ class ListGrantsRequest(_message.Message):
 
     AFTER_FIELD_NUMBER: _builtins.int
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
-    SEARCH_FIELD_NUMBER: _builtins.int
+    WORDS_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """The `next` of the previous page, or 0."""
     page_size: _builtins.int
     """The maximum number of grants, or 0 for the default."""
-    search: _builtins.str
+    words: _builtins.str
     """Words that each grant must contain in its agent, tool, argument, value, proposal ID or end date."""
     def __init__(
         self,
         *,
         after: _builtins.int = ...,
         page_size: _builtins.int = ...,
-        search: _builtins.str = ...,
+        words: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "search", b"search"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "page_size", b"page_size", "words", b"words"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ from tests.support.enforcer.permits import request_for
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 
 from agent_consensus.formats.canonical import MAX_INTEGER
+from replication._util.search import Search
 from replication.api.client import AsyncClient
 from replication.api.messages.tool_calls.verdicts import (
     CallReview,
@@ -56,6 +57,7 @@ class LoggedVoters:
         reviews: The proposal ID and the decision of each reviewed call, by request digest.
         behind: The voters that know no review yet.
         without_arguments: The voters that keep no arguments.
+        without_search: The voters that ignore the words of a search, as those of release 0.5 do.
         faults: The behavior of each faulty voter.
         requests: The number of requests that each voter has received.
     """
@@ -66,6 +68,7 @@ class LoggedVoters:
         self.reviews: dict[str, tuple[str, Decision]] = {}
         self.behind = set[str]()
         self.without_arguments = set[str]()
+        self.without_search = set[str]()
         self.faults: dict[str, Fault] = {}
         self.requests = Counter[str]()
         self.config = SimpleNamespace(discover_voters=True)
@@ -163,6 +166,11 @@ class LoggedVoters:
         times = request.since_ms, request.until_ms or MAX_INTEGER
         filters = request.agent or "*", request.tool, request.values, request.conversation
         query = verdict_search.VerdictQuery(request.page_size, request.position, request.is_forward, *times, *filters)
+        if request.words and node not in self.without_search:
+            proposals = {digest: review[0] for digest, review in self.reviews.items() if node not in self.behind}
+            query = query._replace(
+                search=Search.parse(request.words), voters=self.ledger.epoch.ids, proposals=proposals
+            )
         if request.only_rejected_reviews:
             page = await search_with_rejected_reviews(query, search, find_reviews)
         else:
@@ -177,6 +185,8 @@ class LoggedVoters:
             page.deleted_end,
             RETENTION_MS,
             node in self.without_arguments,
+            bool(query.search),
+            page.reached_ms,
         )
 
 

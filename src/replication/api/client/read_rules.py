@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final
@@ -10,6 +10,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from agent_consensus.formats.names import tree_key
+from replication._util.grouping import group_by_key
 from replication._util.limits import parse_proposal_id
 from replication.api.client.witnesses import at_least, confirmed
 from replication.api.messages.agents import GetAgentRequest, ListHeldAgentsRequest, ListHoldsRequest
@@ -30,7 +31,7 @@ from replication.api.messages.cluster import (
     Membership,
 )
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
-from replication.api.messages.tool_calls.permits import LimitList, ListLimitsRequest, ProbePermitRequest
+from replication.api.messages.tool_calls.permits import LimitList, LimitUsage, ListLimitsRequest, ProbePermitRequest
 from replication.api.messages.tool_calls.verdicts import (
     CountVerdictsRequest,
     FindCallsRequest,
@@ -54,6 +55,7 @@ from replication.api.messages.voting import (
 )
 from replication.consensus.model import ProposalStatus
 from replication.protocol.schema.kinds import ProposalKind
+from replication.protocol.schema.tool_calls.charges import unknown_value, value_digest
 
 
 class Uncompared(Enum):
@@ -122,13 +124,24 @@ def _with_polls(agreed: Membership, memberships: Sequence[Membership], max_fault
     return replace(agreed, executors=tuple(replace(item, requested_ms=polled_ms(item.id)) for item in agreed.executors))
 
 
-def _with_names(agreed: LimitList, reports: Sequence[LimitList], max_faulty: int) -> LimitList:
-    """Name the limits that f + 1 voters name alike. A name has that of the policy file, which each voter chooses."""
-    claims = ((str(voter), (item.id, item.max, item.name)) for voter, own in enumerate(reports) for item in own.limits)
-    names = {claim[:2]: claim[2] for claim in confirmed(claims, max_faulty)}
-    return replace(
-        agreed, limits=tuple(replace(item, name=names.get((item.id, item.max), "")) for item in agreed.limits)
-    )
+def with_names(limits: Iterable[LimitUsage], reports: Sequence[LimitList], max_faulty: int) -> tuple[LimitUsage, ...]:
+    """Add the names, in which correct voters can differ, to some totals.
+
+    A limit gets the name on which f + 1 voters agree, since it has that of a voter's own policy file. For a value of
+    `per`, one voter is enough if the value has the total's digest. A masked value does not, and needs f + 1.
+    """
+    claims = [(str(voter), item) for voter, own in enumerate(reports) for item in own.limits]
+    agreed = confirmed(((voter, (item.id, item.max, item.name)) for voter, item in claims), max_faulty)
+    names = {claim[:2]: claim[2] for claim in agreed}
+    known = ((voter, item) for voter, item in claims if item.value != unknown_value(item.value_digest))
+    values = group_by_key(((item.id, item.value_digest), (voter, item.value)) for voter, item in known)
+
+    def value_of(item: LimitUsage) -> str:
+        own = values.get((item.id, item.value_digest), [])
+        proven = [value for _, value in own if value_digest(item.id, value) == item.value_digest]
+        return next(iter(proven or confirmed(own, max_faulty)), unknown_value(item.value_digest))
+
+    return tuple(replace(item, name=names.get((item.id, item.max), ""), value=value_of(item)) for item in limits)
 
 
 _WHOLE: Final = Compared()
@@ -164,8 +177,8 @@ RULES: Final[Mapping[type[Any], Compared | Uncompared]] = {
     ListLimitsRequest: Compared(
         "limits",
         lambda _, usage: (usage.id, usage.value_digest, usage.max, usage.exceeded),
-        shared=lambda response: LimitList("all", tuple(replace(usage, name="") for usage in response.limits)),
-        complete=_with_names,
+        shared=lambda response: LimitList("all", tuple(replace(usage, name="", value="") for usage in response.limits)),
+        complete=lambda agreed, *claims: replace(agreed, limits=with_names(agreed.limits, *claims)),
         is_replicated=False,
     ),
     SubmitStatementRequest: _WHOLE,  # Every voter gets the statement, so that none can withhold it.

@@ -16,6 +16,7 @@ from typing import Annotated, Final, Literal
 import typer
 
 from replication._util.codec import encode
+from replication._util.search import Search
 from replication._util.times import host_time_ms, parse_time_range
 from replication.api.client import AsyncClient
 from replication.cli.audit.audit import write_lines
@@ -51,13 +52,16 @@ def permits(
             callback=parse_agent_name,
         ),
     ] = None,
-    conversation: Annotated[str, "Show the timeline of the conversation with this ID. Requires --agent."] = "",
+    conversation: Annotated[str, "Show only the conversation with this ID, as a timeline with --agent."] = "",
     tool: Annotated[
         str, typer.Option(help="Show only calls to this tool. Default: all tools.", callback=parse_single_name)
     ] = "",
+    search: Annotated[
+        str, "Show only the calls with these words in a name or an argument, or with this date, proposal or objector."
+    ] = "",
     outcome: Annotated[
         Literal["allowed", "denied", "reviewed", "error"] | None,
-        typer.Option(help="Outcome of the calls to show. 'denied' includes denials by approvers. Default: any."),
+        typer.Option(help="Outcome of the calls to show. Decisions by approvers count too. Default: any."),
     ] = None,
     since: Annotated[
         str | None,
@@ -119,6 +123,7 @@ def permits(
     """
     if check is not None:
         filters = {"agent": agent, "tool": tool or None, "outcome": outcome, "outvoted": outvoted or None}
+        filters["search"] = search or None
         ranges = {"since": since, "until": until, "last": last, "follow": follow or None}
         reject_options("--check reads the calls from a file", **filters, **ranges, conversation=conversation or None)
         reject_options("--check always shows every verdict", wide=wide or None)
@@ -126,7 +131,7 @@ def permits(
     if outvoted and outcome != "allowed":
         reject_options("--outvoted selects only allowed calls", outcome=outcome)
     period = parse_time_range(since, until, host_time_ms())
-    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *period, conversation)
+    selection = CallFilter(agent or "", tool, outcome or "", outvoted, *period, conversation, Search.parse(search))
     if follow:
         reject_options("--follow streams calls without an end and without proofs", until=until, output=output)
         reject_options("--follow always shows every verdict", wide=wide or None)
@@ -176,7 +181,7 @@ async def _list(
         output,
         with_findings,
         is_wide=is_wide,
-        is_timeline=bool(selection.conversation),
+        is_timeline=selection.is_timeline,
         summarized=whole.calls if whole else (),
     )
     result.messages = [

@@ -114,6 +114,8 @@ def _describe_finished(
     # Clients compare the voters' responses, so the field waits until no node of release 0.5 is left.
     if awaits_executor and store.state.epoch.rules.protocol_version >= HEIGHTS_VERSION:
         info = replace(info, is_superseded=store.state.status_list.get(PendingAction, info.id) is None)
+    if proposal.grant is not None and info.approved and store.state.epoch.rules.protocol_version >= HEIGHTS_VERSION:
+        info = replace(info, is_ended=row.number not in store.state.grants.by_number)
     if listed:
         is_answered = proposal.report is not None and tally.cause == TallyCause.SUPERSEDED
         return info if is_answered or tally.cause in _CALL_ENDINGS else replace(info, tally=None)

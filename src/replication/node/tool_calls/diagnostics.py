@@ -54,6 +54,7 @@ class PermitDiagnostics:
         self._core = driver.core
         self._archives = archives
         self._probes = RateLimiter(1, 20, MAX_PAUSE_SECONDS)
+        self._has_recalled_values = False
 
     async def probe_permit(self, rpc_request: ProbePermitRequest, caller: Caller) -> PermitProbe:
         """Send a probe along the path of a permit request, and report which proposals the ledger would refuse now."""
@@ -73,9 +74,13 @@ class PermitDiagnostics:
         refused += tuple(islice(self._pipeline.limits.refusals(totals), MAX_PARTIES))
         return PermitProbe(verdicts, self.health(), refused)
 
-    async def list_limits(self, _: ListLimitsRequest, _caller: Caller) -> LimitList:
+    async def list_limits(self, request: ListLimitsRequest, _caller: Caller) -> LimitList:
         """Return what is used and left of each limit."""
-        return LimitList(self._core.voter, await self._driver.read(lambda _: self._pipeline.limit_usage()))
+        if not self._has_recalled_values:
+            self._pipeline.limits.recall(self._pipeline.log.limit_values())
+            self._has_recalled_values = True
+        usage = await self._driver.read(lambda _: self._pipeline.limit_usage(request.words, request.value_digests))
+        return LimitList(self._core.voter, usage)
 
     def health(self) -> PermitHealth:
         """Return the fullest instance of each quota, and the recent problems."""

@@ -33,7 +33,7 @@ from replication.policy.file.tool_rules import explain_failure
 from replication.protocol.schema.call_masks import mask_tokens
 from replication.protocol.schema.masks import MASK
 from replication.protocol.schema.secrets import KINDS
-from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge, format_amount
+from replication.protocol.schema.tool_calls.charges import AMOUNT_UNIT, Charge, format_amount, value_digest
 from replication.protocol.schema.tool_calls.permits import PermitRequest
 
 MAX_VALUE_BYTES: Final = 80
@@ -157,7 +157,7 @@ class Limit:
             units = AMOUNT_UNIT if self.sum is None else _amount(call.evaluate(self.sum))
         except AmountError as error:
             raise type(error)(f"the limit {self.name} {error}") from error
-        per = "" if self.per is None else sha256(f"{self.id} {value.text}".encode()).hexdigest()[:32]
+        per = "" if self.per is None else value_digest(self.id, value.text)
         amounts = format_amount(units), format_amount(self.max)
         return Charge(self.id, self.window_ms, *amounts, per, self.settings.exceeded), value
 

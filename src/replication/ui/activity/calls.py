@@ -19,7 +19,7 @@ from replication._util.limits import MAX_PAGE_SIZE
 from replication.api.client.async_client import AsyncClient
 from replication.api.client.witnesses import at_least
 from replication.api.messages.tool_calls.verdicts import CountVerdictsRequest, VerdictHistogram
-from replication.errors import ResponseError, UnavailableError, UsageError
+from replication.errors import MAX_TIME_MS, ResponseError, UnavailableError, UsageError
 from replication.protocol.schema.tool_calls.permits import MINUTE_MS
 from replication.ui.activity.cursor import Cursor
 from replication.ui.activity.outcomes import OUTCOME_FILTERS, CallFilter, CallOutcome, LoggedCall, VoterVerdict
@@ -64,6 +64,7 @@ class CallPage:
         problems: A message for each voter whose verdicts are missing or were left out. The text is untrusted.
         retention_ms: How long the voters keep the calls of the busiest agent at the rate so far, or 0 if unknown.
         omits_arguments: Whether too few voters keep the arguments and the conversation IDs of new calls.
+        reached_ms: For a short page with a `next`, the time back to which the logs were searched, or 0 if unknown.
     """
 
     calls: tuple[LoggedCall, ...]
@@ -71,6 +72,7 @@ class CallPage:
     problems: Mapping[str, str] = field(default_factory=dict)
     retention_ms: int = 0
     omits_arguments: bool = False
+    reached_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +92,9 @@ class CallHistogram:
     voters: tuple[str, ...]
 
 
-async def list_calls(client: AsyncClient, selection: CallFilter, *, cursor: str = "", limit: int = 50) -> CallPage:
+async def list_calls(
+    client: AsyncClient, selection: CallFilter, *, cursor: str = "", limit: int = 50, is_forward: bool = False
+) -> CallPage:
     """Return one page of tool calls, newest first.
 
     Args:
@@ -99,12 +103,13 @@ async def list_calls(client: AsyncClient, selection: CallFilter, *, cursor: str 
         cursor: The `next` value of the previous page.
         limit: The number of calls on a full page. A call that at most f voters report may be invented, so it does not
             count and cannot crowd out real calls. Each voter can add `MAX_UNCONFIRMED` such calls.
+        is_forward: Whether the first page has the oldest calls instead of the newest.
 
     Raises:
         UsageError: The cursor or the limit is invalid.
         UnavailableError: No voter responded.
     """
-    return await _read_page(client, selection, Cursor.parse(cursor, is_forward=False), limit, MAX_FETCHES)
+    return await _read_page(client, selection, Cursor.parse(cursor, is_forward=is_forward), limit, MAX_FETCHES)
 
 
 async def latest_calls(client: AsyncClient, selection: CallFilter, count: int) -> CallPage:
@@ -143,7 +148,9 @@ async def _read_page(
     unsearched = reader.lone_sources if remaining and lone_fetches >= MAX_LONE_FETCHES else ()
     problems = dict.fromkeys(unsearched, "The search ended before the end of this voter's log.") | reader.problems
     calls = tuple(item.call for item in items)
-    return CallPage(calls, state.text if reader.has_more else "", problems, reader.retention_ms, reader.omits_arguments)
+    cursor = state.text if reader.has_more else ""
+    reached_ms = min(reader.reached_ms, MAX_TIME_MS) if remaining and not state.is_forward else 0
+    return CallPage(calls, cursor, problems, reader.retention_ms, reader.omits_arguments, reached_ms)
 
 
 async def follow_calls(
@@ -172,8 +179,8 @@ async def follow_calls(
     * **A more permissive outcome is yielded too.** If a request is sent again and is then allowed, for example, the
       call is yielded again as `ALLOWED`.
 
-    A call has the outcome that it had when it was yielded, which can be `REVIEW`. With the outcome filter `denied`, a
-    call under review is yielded when the approvers reject it. Concurrent calls can be out of order.
+    A call has the outcome that it had when it was yielded, which can be `REVIEW`. With the outcome filter `allowed`
+    or `denied`, a call under review is yielded when the approvers decide so. Concurrent calls can be out of order.
 
     Args:
         client: A client with the genesis file.
@@ -201,7 +208,7 @@ async def follow_calls(
                 if 0 < state.position(voter).number < page.deleted_end and gaps.get(voter) != page.deleted_end:
                     gaps[voter] = page.deleted_end
                     on_gap(voter)
-            for call in reader.rejected():
+            for call in reader.decided():
                 yield call, state.text
             for item, _ in reader.merge(must_settle=True):
                 yield item.call, state.text

@@ -50,7 +50,7 @@ class Cursor(Struct, array_like=True):
         emitted: The emitted calls that can still turn up in other voters' logs, oldest first. Each `fingerprint` maps
             to the `CallOutcome.rank` with which the call was emitted. Voters log concurrent calls in different orders,
             so the positions alone cannot separate emitted calls from the others.
-        waiting: The calls under review that a stream has passed, and must emit if the approvers reject them.
+        waiting: The calls under review that a stream has passed, and may have to emit once the approvers decide.
     """
 
     is_forward: bool

@@ -29,8 +29,10 @@ from typing import Final
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.bounded import remember
 from replication._util.plural import pluralize
+from replication.api.call_search import call_matches
 from replication.api.client.witnesses import at_least
 from replication.api.messages.tool_calls.verdicts import CallKey, ListVerdictsRequest, VerdictPage
+from replication.enforcer.permits.objections import OBJECTIONS
 from replication.errors import ResponseError
 from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.cursor import MAX_REMEMBERED, Cursor, Position, fingerprint
@@ -45,6 +47,7 @@ SETTLE_MS: Final = 3000
 """The time for which a stream holds back a decided call that lacks the verdict of an available voter."""
 
 _UNDECIDED: Final = (CallOutcome.REVIEW, CallOutcome.UNKNOWN)
+_DECIDED_IN_REVIEW: Final = (CallOutcome.ALLOWED_IN_REVIEW, CallOutcome.DENIED_IN_REVIEW)
 
 
 class CallReader:
@@ -110,6 +113,7 @@ class CallReader:
             values=tuple(value.value for value in selection.values),  # type: ignore[misc]  # never `limited`
             only_rejected_reviews=self._only_rejected_reviews,
             conversation=selection.conversation,
+            words=selection.search.text,
         )
         page = await self._panel.call(voter, request)
         if len(page.verdicts) > page_size:
@@ -130,6 +134,13 @@ class CallReader:
     def retention_ms(self) -> int:
         """The longest time for which f + 1 voters report that they keep calls, or 0 if too few responded."""
         return at_least((page.retention_ms for page in self.pages.values()), self._panel.max_faulty)
+
+    @property
+    def reached_ms(self) -> int:
+        """The time back to which the logs that continue have been searched, or 0 if too few of them do."""
+        pages = (page for page in self.pages.values() if page.has_more)
+        times = (page.reached_ms or min((item.logged_ms for item in page.verdicts), default=0) for page in pages)
+        return at_least(times, self._panel.max_faulty)
 
     @property
     def omits_arguments(self) -> bool:
@@ -202,8 +213,8 @@ class CallReader:
             self._skip(must_settle)
             yield item, counts
 
-    def rejected(self) -> Iterator[LoggedCall]:
-        """Yield the waiting calls that the approvers have rejected, and stop waiting for finished reviews."""
+    def decided(self) -> Iterator[LoggedCall]:
+        """Yield the waiting calls that match now that the approvers have decided, and stop waiting for the others."""
         witnessed = {key_of(subject): item.call for subject, item in self._calls.items() if self._is_witnessed(item)}
         rules = self._panel.epochs.latest.rules
         for key in list(self._cursor.waiting):
@@ -212,7 +223,7 @@ class CallReader:
             has_proposal = call is not None and bool(call.proposal_id)
             if (is_too_old and not has_proposal) or (call is not None and call.outcome not in _UNDECIDED):
                 self._cursor.waiting.remove(key)
-            if call is not None and call.outcome is CallOutcome.DENIED_IN_REVIEW:
+            if call is not None and call.outcome not in _UNDECIDED and self._filter.matches(call):
                 yield call
 
     def _head(self, voter: str) -> ReportedCall:
@@ -256,17 +267,17 @@ class CallReader:
             return True
         if not self._filter.covers_time(item.call.logged_ms):
             return True
-        if self._cursor.is_forward and self._is_witnessed(item) and self._matches_if_rejected(call):
+        if must_settle and self._is_witnessed(item) and self._may_match_later(call):
             if len(self._cursor.waiting) >= MAX_REMEMBERED:
-                return False  # Emitting the call as pending is better than losing its rejection.
+                return False  # Emitting the call as pending is better than losing its decision.
             self._cursor.waiting.append(key_of(call.subject))
             return True
         return not self._filter.matches(call)
 
-    def _matches_if_rejected(self, call: LoggedCall) -> bool:
+    def _may_match_later(self, call: LoggedCall) -> bool:
         if call.outcome not in _UNDECIDED or call.is_shadow or self._filter.matches(call):
             return False
-        return self._filter.matches(replace(call, outcome=CallOutcome.DENIED_IN_REVIEW))
+        return any(self._filter.matches(replace(call, outcome=outcome)) for outcome in _DECIDED_IN_REVIEW)
 
     def _advance(self, voter: str) -> None:
         """Move a voter's position past its first queued verdict."""
@@ -294,8 +305,17 @@ class CallReader:
         reports = (
             each for each in item.deciding[voter] if self._filter.conversation in ("", each.details.conversation)
         )
+        if voter in self.pages and self.pages[voter].is_searched:
+            reports = (each for each in reports if self._is_found(each, item.proposals.get(voter, "")))
         verdicts = (report.verdict for report in reports if self._filter.covers_time(report.logged_ms))
         return [verdict for verdict in verdicts if verdict.effect in values or verdict.shadow in values]
+
+    def _is_found(self, report: VerdictReport, proposal_id: str) -> bool:
+        """Return whether a node that applies the search returns one of its verdicts."""
+        verdict, details = report.verdict, report.details
+        labels = proposal_id, *(self._panel.epochs.latest.ids if verdict.opinion in OBJECTIONS else ())
+        names = verdict.agent, verdict.tool, details.conversation
+        return call_matches(self._filter.search, names, details.arguments, report.logged_ms, labels)
 
     def _passed_by(self, item: ReportedCall) -> int:
         """Return the number of voters whose scan has delivered their deciding verdict, according to those voters."""

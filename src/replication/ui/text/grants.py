@@ -12,6 +12,7 @@ from typing import Final
 from agent_consensus.formats.escape import Escaped, concat
 from replication._util.times import parse_future_time
 from replication.api.messages.tool_calls.reviews import GrantInfo, GrantOffer
+from replication.api.messages.voting import ProposalInfo
 from replication.errors import MAX_TIME_MS, UsageError
 from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
 from replication.protocol.schema.tool_calls.grants import MAX_GRANT_DAYS, MAX_GRANT_MS, Grant, value_in
@@ -40,6 +41,12 @@ def format_end(ends_ms: int) -> str:
     """Format the end of a grant, such as "2026-01-31 14:00 UTC"."""
     # A faulty node can report a time that Python cannot format.
     return f"{datetime.fromtimestamp(min(ends_ms, MAX_TIME_MS) // 1000, UTC):%Y-%m-%d %H:%M} UTC"
+
+
+def ending(proposal: ProposalInfo, now_ms: int) -> str:
+    """Return the state "no longer in force" for an approved grant that was revoked or has expired, or else ""."""
+    has_expired = proposal.grant is not None and proposal.approved and proposal.grant.ends_ms <= now_ms
+    return "no longer in force" if has_expired or proposal.is_ended else ""
 
 
 def parse_end(text: str, now_ms: int) -> int:

@@ -246,3 +246,15 @@ def test_voter_approves_a_call_that_may_exceed_a_limit_only_after_its_approvers(
     assert vote_after(builder.batch(proposal)) == vote
     approvals = (builder.relay(phone.approval(proposal.digest, "approve")) for phone in phones)
     assert (vote or vote_after(*approvals)) == "approve"
+
+
+def test_search_lists_an_exact_value_first_and_finds_a_forgotten_one_by_its_name() -> None:
+    policy_set = files('{ sum = "args.amount", max = 99, per = "args.to", window = "1h" }')
+    voter = Voter(policy_set)
+    for number in range(1, 30):
+        voter.spend(call(number, to=f"Kim-{number}"))
+    assert [usage.value for usage in voter.limits.usage(voter.totals, "kim-3")] == ["Kim-3"]
+    assert [usage.value for usage in voter.limits.usage(voter.totals, "Kim-1")][:2] == ["Kim-1", "Kim-19"]
+    [found] = Limits(policy_set).usage(voter.totals, "Kim-1")
+    assert (found.value, found.used) == ("Kim-1", "1")
+    assert list(voter.limits.usage(voter.totals, digests=[found.value_digest, "unknown"])) == [found]

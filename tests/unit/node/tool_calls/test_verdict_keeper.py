@@ -19,6 +19,7 @@ from replication.node.tool_calls.permit_quotas import ProblemCounter
 from replication.node.tool_calls.verdicts import verdict_keeper
 from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
 from replication.protocol.ledger.results import CommandOutcome, Reason, refused
+from replication.protocol.schema.tool_calls.charges import Charge
 from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 
 pytestmark = pytest.mark.usefixtures("fast_signatures")
@@ -131,5 +132,23 @@ def test_verdicts_whose_root_never_fits_still_expire(voter: Voter) -> None:
         for after_ms in HOUR_MS, PermitSettings().retention_days * DAY_MS, 0:
             await voter.run_a_minute(after_ms=after_ms)
         assert voter.read("SELECT count(*) FROM verdicts") == [0]
+
+    voter.run(steps)
+
+
+def test_values_of_limits_are_bounded_and_end_with_their_window_or_the_retention(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(verdict_keeper, "MAX_LIMIT_VALUES", 2)
+    voter = Voter(tmp_path, monkeypatch)
+
+    async def steps() -> None:
+        voter.sign()
+        windows = {"dropped": HOUR_MS, "hour": HOUR_MS, "year": 365 * 24 * HOUR_MS}
+        values = [(Charge("0" * 32, window_ms, "1", "1", name), name) for name, window_ms in windows.items()]
+        voter.keeper.add_limit_values(values, voter.now_ms)
+        for hours, kept in (24, {"hour", "year"}), (2, {"year"}), (29 * 24, set()):
+            await voter.run_a_minute(after_ms=hours * HOUR_MS)
+            assert voter.keeper.limit_values().keys() == kept
 
     voter.run(steps)

@@ -16,7 +16,6 @@ from tests.support.node.verdict_logs import RETENTION_MS, Fault, LoggedVoters, r
 from agent_consensus.formats.canonical import canonical_json
 from replication._util.codec import decode
 from replication.api.messages.tool_calls.verdicts import VerdictPage
-from replication.errors import UsageError
 from replication.protocol.schema.tool_calls.call_details import CallDetails
 from replication.protocol.schema.tool_calls.explanations import Explanation
 from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
@@ -73,9 +72,15 @@ def test_timeline_has_only_the_conversation_of_the_agent_and_its_sub_agents(
 
 
 @pytest.mark.parametrize("agent", ["", "*"])
-def test_call_filter_with_conversation_of_no_agent_is_refused(agent: str) -> None:
-    with pytest.raises(UsageError):
-        CallFilter(agent, conversation="c")
+def test_conversation_of_no_agent_lists_the_calls_of_all_agents_and_is_no_timeline(
+    voters: LoggedVoters, agent: str
+) -> None:
+    wanted = [voters.call(conversation="c", agent=name) for name in ("agent-7", "stranger")]
+    voters.call(conversation="other")
+    selection = CallFilter(agent, conversation="c")
+    assert [call.request for call in asyncio.run(latest_calls(voters.client, selection, 9)).calls] == wanted[::-1]
+    assert not selection.is_timeline
+    assert CallFilter("agent-7", conversation="c").is_timeline
 
 
 @pytest.mark.parametrize("down", [(), ("m2", "m3", "m4")])

@@ -5,10 +5,13 @@ A grant is a remembered approval of one value, such as an email address, until a
 
 from __future__ import annotations
 
-from msgspec import Struct
+from typing import Annotated
+
+from msgspec import Meta, Struct
 
 from replication._util.codec import Name, Number
 from replication._util.limits import DEFAULT_PAGE_SIZE
+from replication._util.search import MAX_SEARCH_LENGTH
 from replication.api.messages.common import PageSize, Request
 from replication.api.messages.tool_calls.reviews import GrantInfo
 from replication.api.messages.voting import ProposalInfo
@@ -47,3 +50,5 @@ class ListGrantsRequest(Request[GrantPage], frozen=True):
 
     after: Number = 0
     page_size: PageSize = DEFAULT_PAGE_SIZE
+    words: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
+    """The text of a `Search`. `api.call_search` says what it finds."""

@@ -13,12 +13,16 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from replication._util.codec import Name, Number
-from replication._util.limits import DEFAULT_PAGE_SIZE
+from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
+from replication._util.search import MAX_SEARCH_LENGTH
 from replication.api.messages.common import Request
 from replication.api.messages.health import ArchiveHealth, LedgerRefusal
 from replication.consensus.model import Decision
 from replication.protocol.schema.fields import Text
 from replication.protocol.schema.tally import TallyCause
+
+MAX_LISTED_VALUES: Final = 10
+"""The number of values of `per` that a node lists for one limit."""
 
 Amount = Annotated[str, Meta(pattern=r"\A[0-9]{1,40}(?:\.[0-9]{1,18})?\Z")]
 
@@ -57,7 +61,7 @@ class LimitUsage(Struct, frozen=True):
     per: str = ""
     """The expression that divides the limit, or an empty string."""
     value: str = ""
-    """The value of `per`, which a caller chose. Until the node has seen it, this is `#` and the start of its digest."""
+    """The value of `per`, which a caller chose, or `#` and the start of its digest if the value is unknown."""
     value_digest: str = ""
     """The digest under which the ledger counts the value of `per`."""
     id: str = ""
@@ -165,3 +169,8 @@ class ProbePermitRequest(Request[PermitProbe], frozen=True):
 
 class ListLimitsRequest(Request[LimitList], frozen=True):
     """A request for the use of the limits in a node's policy files."""
+
+    words: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
+    """The text of a `Search` among the limits' descriptions, their agents and the values of `per`."""
+    value_digests: Annotated[tuple[Text, ...], Meta(max_length=MAX_PAGE_SIZE)] = ()
+    """The digests of the values of `per` to list in place of the fullest ones."""

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from replication._util.codec import Digest, Name, Number
 from replication._util.limits import DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE
+from replication._util.search import MAX_SEARCH_LENGTH
 from replication.api.messages.common import AgentNames, PageSize, Request
 from replication.consensus.model import Decision
 from replication.protocol.schema.fields import ProposalId, Text
@@ -67,6 +68,10 @@ class VerdictPage(Struct, frozen=True):
     """
     omits_arguments: bool = False
     """Whether the node's setting `permits.log_arguments` is false."""
+    is_searched: bool = False
+    """Whether the node has applied the request's `words`."""
+    reached_ms: Number = 0
+    """The time of the verdicts at which the node stopped looking before the page was full, or 0."""
     verified: ClassVar[bool] = False
     """Always False, because this is what one node says about itself."""
 
@@ -122,6 +127,7 @@ class ListSeenAgentsRequest(Request[SeenAgents], frozen=True):
     after: Text = ""
     page_size: PageSize = 0
     names: AgentNames = ()
+    inherits: Text = ""
 
 
 class ListVerdictsRequest(Request[VerdictPage], frozen=True):
@@ -143,6 +149,8 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
     only_rejected_reviews: bool = False
     """Whether the value "review" matches only the calls that the approvers have rejected."""
     conversation: ConversationId = ""
+    words: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
+    """The text of a `Search`. `api.call_search` says what it finds."""
 
 
 class FindCallsRequest(Request[FoundCalls], frozen=True):

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 
 from agent_consensus.formats.names import AGENT_FORM, is_agent
+from replication._util.search import Search
 from replication._util.times import host_time_ms
+from replication.api.call_search import grant_matches
 from replication.api.messages.tool_calls.grants import (
     GrantPage,
     ListGrantsRequest,
@@ -91,6 +94,7 @@ class GrantService:
             request.after,
             request.page_size,
             lambda store, after, count: grants_after(store, host_time_ms(), after, count),
+            partial(grant_matches, Search.parse(request.words)) if request.words else None,
         )
         return GrantPage(items, next_cursor)
 

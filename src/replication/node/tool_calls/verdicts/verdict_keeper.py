@@ -19,8 +19,9 @@ from typing import Final, TypeVar
 from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.codec import encode
-from replication._util.limits import DAY_MS, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id
+from replication._util.limits import DAY_MS, DEFAULT_PAGE_SIZE, MAX_PAGE_SIZE, format_proposal_id, parse_proposal_id
 from replication._util.logs import LimitedLog
+from replication._util.search import Search
 from replication._util.times import host_time_ms
 from replication.api.messages.tool_calls.permits import PermitProblem, Problem, QuotaUsage
 from replication.api.messages.tool_calls.verdicts import (
@@ -62,6 +63,7 @@ from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.results import Reason
 from replication.protocol.ledger.state import REMEMBERED_DAYS
 from replication.protocol.schema.tool_calls.call_details import CallDetails
+from replication.protocol.schema.tool_calls.charges import Charge
 from replication.protocol.schema.tool_calls.commands import VerdictRoot
 from replication.protocol.schema.tool_calls.explanations import Excerpt
 from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PermitVerdict, VerdictValue
@@ -82,6 +84,12 @@ WARNING_INTERVAL_SECONDS: Final = 600.0
 
 MAX_REFILLS: Final = 5
 """The maximum number of extra searches that fill up a page after reviewed calls have been filtered out of it."""
+
+MAX_LIMIT_VALUES: Final = 2**17
+"""The number of the latest limited calls whose values of `per` are stored, at most."""
+
+LIMIT_VALUES_PER_MIB: Final = 512
+"""The same number for each MiB of `permits.max_log_mib`, so that the values take about a tenth of a small log."""
 
 _log = logging.getLogger(__name__)
 
@@ -167,6 +175,16 @@ class VerdictKeeper:
             self._failure = error
             raise
 
+    def add_limit_values(self, values: Sequence[tuple[Charge, str]], now_ms: int) -> None:
+        """Store the values of `per` of some charges for their window, and for a day in which a review can delay it."""
+        retention_ms = self._settings.retention_days * DAY_MS
+        rows = ((item.per, value, now_ms + min(item.window_ms + DAY_MS, retention_ms)) for item, value in values)
+        self._file.add_limit_values(rows, min(MAX_LIMIT_VALUES, LIMIT_VALUES_PER_MIB * self._settings.max_log_mib))
+
+    def limit_values(self) -> dict[str, str]:
+        """Return the stored values of `per` by digest."""
+        return self._file.limit_values() if self._path.exists() else {}
+
     def _require_usable(self) -> None:
         if self._failure is not None:
             raise self._failure
@@ -234,6 +252,8 @@ class VerdictKeeper:
                 self._file.seal()
             elif is_minute:
                 self._file.sync()
+            if is_minute:
+                self._file.expire_limit_values(host_time_ms(), self._settings.retention_days * DAY_MS)
             expired_ms = self._expired_ms() if is_minute else 0
             while self._trim_once(expired_ms):  # Yields between slices of work.
                 await asyncio.sleep(0)
@@ -258,6 +278,7 @@ class VerdictKeeper:
 
     async def list_verdicts(self, rpc_request: ListVerdictsRequest, _caller: Caller) -> VerdictPage:
         """Return a page of this voter's verdicts on permit requests."""
+        terms = Search.parse(rpc_request.words)
         query = verdict_search.VerdictQuery(
             rpc_request.page_size or DEFAULT_PAGE_SIZE,
             rpc_request.position,
@@ -268,6 +289,9 @@ class VerdictKeeper:
             rpc_request.tool,
             rpc_request.values,
             rpc_request.conversation,
+            terms,
+            self._driver.core.application.epoch.ids,
+            await self._driver.read(partial(_proposals, proposal_ids=terms.ids)) if terms.ids else {},
         )
         empty = verdict_search.SearchPage([], query.position, False, 0)
 
@@ -287,6 +311,8 @@ class VerdictKeeper:
             page.deleted_end,
             self._retention_ms(),
             omits_arguments=not self._settings.log_arguments,
+            is_searched=bool(terms),
+            reached_ms=page.reached_ms,
         )
 
     def _retention_ms(self) -> int:
@@ -363,7 +389,9 @@ async def search_with_rejected_reviews(
         )
         if len(kept) >= query.limit:
             del kept[query.limit :]
-            return page._replace(verdicts=kept, next=kept[-1].verdict.number + query.is_forward, has_more=True)
+            return page._replace(
+                verdicts=kept, next=kept[-1].verdict.number + query.is_forward, has_more=True, reached_ms=0
+            )
         if len(page.verdicts) < current.limit:  # The search reached the end of the log or of its budget.
             break
         current = query._replace(limit=MAX_PAGE_SIZE, position=page.next)
@@ -388,6 +416,11 @@ def _forgotten_ms(store: Store) -> int:
         if store.chain.base.height
         else 0
     )
+
+
+def _proposals(store: Store, proposal_ids: Sequence[str]) -> dict[str, str]:
+    rows = {name: store.proposals.row(parse_proposal_id(name)) for name in proposal_ids}
+    return {store.chain.proposal_of(row.entry).request_id: name for name, row in rows.items() if row is not None}
 
 
 def _reviews(store: Store, requests: Sequence[str]) -> list[CallReview]:

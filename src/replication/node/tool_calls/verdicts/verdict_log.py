@@ -151,6 +151,9 @@ CREATE TABLE IF NOT EXISTS usage (enforcer TEXT, account TEXT, bytes INTEGER, PR
     WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS usage_by_size ON usage (enforcer, bytes);
 
+-- The masked values of `per`, such as customers' names, whose digests the ledger has. The newest use comes last.
+CREATE TABLE IF NOT EXISTS limit_values (digest TEXT UNIQUE, value TEXT, ends_ms INTEGER);
+
 CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT ROWID;
 """
 # The table `marks` has named positions in the sequence of verdict numbers, such as the end of the sealed verdicts.
@@ -716,6 +719,23 @@ class VerdictLog:
         self.flush()
         with guarded(self._path, is_query=True):
             return read(self.agents)
+
+    def add_limit_values(self, rows: Iterable[tuple[str, str, int]], max_rows: int) -> None:
+        """Store values of `per`, each after its digest and before its expiry. Only the last `max_rows` uses remain."""
+        with guarded(self._path), self._connection as connection:
+            connection.executemany("INSERT OR REPLACE INTO limit_values VALUES (?, ?, ?)", rows)
+            last = "SELECT max(rowid) FROM limit_values"
+            connection.execute(f"DELETE FROM limit_values WHERE rowid <= ({last}) - ?", (max_rows,))  # noqa: S608
+
+    def expire_limit_values(self, now_ms: int, retention_ms: int) -> None:
+        """Delete the values of `per` that have expired, or whose expiry a wrong clock has put beyond the retention."""
+        with guarded(self._path), self._connection as connection:
+            connection.execute("DELETE FROM limit_values WHERE ends_ms - ? NOT BETWEEN 1 AND ?", (now_ms, retention_ms))
+
+    def limit_values(self) -> dict[str, str]:
+        """Return the stored values of `per` by digest."""
+        with guarded(self._path, is_query=True):
+            return dict(self._connection.execute("SELECT digest, value FROM limit_values"))
 
     def _expired(self, expired_ms: int) -> _SealedSubtree | None:
         oldest = self._connection.execute("SELECT entry, ended_ms FROM segments ORDER BY first LIMIT 1").fetchone()

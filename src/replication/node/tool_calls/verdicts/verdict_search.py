@@ -10,9 +10,10 @@ the verdicts up to the last `VerdictLog.flush`. Every function raises `StorageEr
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from itertools import cycle
 from pathlib import Path
@@ -22,7 +23,9 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
 from replication._util.paths import require_exclusive
+from replication._util.search import Search, fold
 from replication._util.sqlite import connect_existing
+from replication.api.call_search import call_matches
 from replication.node.tool_calls.verdicts.verdict_index import (
     agent_terms,
     details_of,
@@ -30,6 +33,7 @@ from replication.node.tool_calls.verdicts.verdict_index import (
     request_key,
     term,
     time_of,
+    verdict_of,
 )
 from replication.node.tool_calls.verdicts.verdict_log import REJECTED_ENTRY, guarded
 from replication.protocol.crypto.merkle import Tree, leaf_hash
@@ -79,6 +83,9 @@ class VerdictQuery(NamedTuple):
         values: The values to match, or none for any value. A verdict from shadow mode matches both the value that it
             has (its `effect`) and the value that it would otherwise have had (its `opinion`).
         conversation: The conversation ID to match, or an empty string for any conversation.
+        search: The terms to match.
+        voters: The voters. The ID of any of them matches an objection, since a reader may look for several at once.
+        proposals: The proposals that `search` names, by the digest of their request.
     """
 
     limit: int
@@ -90,6 +97,9 @@ class VerdictQuery(NamedTuple):
     tool: str = ""
     values: Collection[str] = ()
     conversation: str = ""
+    search: Search = Search()
+    voters: Collection[str] = ()
+    proposals: Mapping[str, str] = {}
 
 
 class StoredVerdict(NamedTuple):
@@ -120,12 +130,14 @@ class SearchPage(NamedTuple):
         next: The `position` of the next page.
         has_more: Whether the search stopped before the end of the log. The page may then be short or empty.
         deleted_end: The number after the newest verdict that the log has deleted, or 0.
+        reached_ms: The time of the verdicts at which `MAX_SEARCH_STEPS` ended the search, or 0.
     """
 
     verdicts: list[StoredVerdict]
     next: int
     has_more: bool
     deleted_end: int
+    reached_ms: int = 0
 
 
 Matches = tuple[tuple[PermitVerdict, tuple[MerkleStep, ...]], ...]
@@ -170,7 +182,8 @@ def search(path: Path, query: VerdictQuery) -> SearchPage:
     """Return one page of matching verdicts, in the order of their numbers."""
     with _snapshot(path) as connection:
         deleted_end = _number(connection, "SELECT number FROM marks WHERE name = 'deleted'") or 0
-        return SearchPage(*_IndexSearch(connection, query).page(), deleted_end)
+        index = _IndexSearch(connection, query)
+        return SearchPage(*index.page(), deleted_end, index.reached_ms)
 
 
 class _IndexSearch:
@@ -183,6 +196,7 @@ class _IndexSearch:
     def __init__(self, connection: sqlite3.Connection, query: VerdictQuery) -> None:
         self._connection = connection
         self._query = query
+        self.reached_ms = 0
         self._steps = 0
         self._step = 1 if query.is_forward else -1
         self._agent = b"" if query.agent == EVERY_TARGET else b'"agent":' + encode(query.agent)[:-1]
@@ -198,6 +212,9 @@ class _IndexSearch:
         )
         self._groups = [group for group in groups if group]
         """A row can match only if it has a term of each group."""
+        words = set(query.search.words).difference(map(fold, query.voters))
+        self._pieces = [piece for word in words for piece in re.split(r'["\\\x00-\x1f]', word)]
+        """The parts of the search that a matching record has as they are, without JSON's escapes."""
 
     def page(self) -> tuple[list[StoredVerdict], int, bool]:
         """Return the verdicts, the position of the next page, and whether there is one."""
@@ -207,8 +224,8 @@ class _IndexSearch:
         row = low if query.is_forward else high
         while (start := self._seek(row)) is not None and low <= start <= high:
             # The rows of a chunk are not ordered by verdict, so the search reads the whole chunk.
-            chunk = "SELECT chunk, last FROM verdicts WHERE first = ?"
-            first, last = self._connection.execute(chunk, (start,)).fetchone()
+            chunk = "SELECT chunk, last, began_ms FROM verdicts WHERE first = ?"
+            first, last, began_ms = self._connection.execute(chunk, (start,)).fetchone()
             verdicts += self._matches(first, last)
             if len(verdicts) >= query.limit:
                 del verdicts[query.limit :]
@@ -216,6 +233,7 @@ class _IndexSearch:
             row = last + 1 if query.is_forward else first - 1
             position = row if query.is_forward else first
             if self._steps >= MAX_SEARCH_STEPS and self._is_ahead(position):
+                self.reached_ms = began_ms
                 return verdicts, position, True
         if verdicts:
             return verdicts, verdicts[-1].verdict.number + query.is_forward, False
@@ -298,7 +316,18 @@ class _IndexSearch:
             and any(value in record for value in self._values)
             and self._query.since_ms <= time_of(record) <= self._query.until_ms
             and (not self._query.conversation or details_of(record).conversation == self._query.conversation)
+            and (not self._query.search or self._is_found(record))
         )
+
+    def _is_found(self, record: bytes) -> bool:
+        query = self._query
+        if self._pieces and not all(map(fold(record.decode()).__contains__, self._pieces)):
+            return False
+        verdict, details = verdict_of(record), details_of(record)
+        is_objection = verdict.opinion in (VerdictValue.DENY, VerdictValue.REVIEW)
+        labels = query.proposals.get(verdict.request, ""), *(query.voters if is_objection else ())
+        names = verdict.agent, verdict.tool, details.conversation
+        return call_matches(query.search, names, details.arguments, time_of(record), labels)
 
     def _is_match(self, stored: StoredVerdict) -> bool:
         query = self._query

@@ -6,6 +6,7 @@ computes a call's charges from its own file and signs them in its verdict, with 
 
 from __future__ import annotations
 
+from hashlib import sha256
 from typing import Annotated, Final, Literal
 
 from msgspec import Meta
@@ -30,7 +31,18 @@ def format_amount(units: int) -> str:
     return f"{whole}.{fraction:0{AMOUNT_PLACES}}".rstrip("0").rstrip(".")
 
 
-def _units_of(amount: str) -> int:
+def value_digest(limit_id: str, value: str) -> str:
+    """Return the digest under which a limit counts a value of `per`, unless that value has a password."""
+    return sha256(f"{limit_id} {value}".encode()).hexdigest()[:32]
+
+
+def unknown_value(digest: str) -> str:
+    """Return what is shown for a value of `per` of which only the digest is known."""
+    return f"#{digest[:12]}" if digest else ""
+
+
+def units_of(amount: str) -> int:
+    """Return a decimal number in units of 1 / `AMOUNT_UNIT`."""
     whole, _, fraction = amount.partition(".")
     return int(whole + fraction.ljust(AMOUNT_PLACES, "0"))
 
@@ -63,12 +75,12 @@ class Charge(CanonicalStruct, frozen=True, order=True):
     @property
     def units(self) -> int:
         """`amount` in units of 1 / `AMOUNT_UNIT`."""
-        return _units_of(self.amount)
+        return units_of(self.amount)
 
     @property
     def max_units(self) -> int:
         """`max` in units of 1 / `AMOUNT_UNIT`."""
-        return _units_of(self.max)
+        return units_of(self.max)
 
 
 Charges = Annotated[tuple[Charge, ...], Meta(max_length=MAX_CHARGES)]

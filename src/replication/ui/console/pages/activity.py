@@ -10,7 +10,6 @@ from functools import partial
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
@@ -18,14 +17,16 @@ from starlette.routing import Route
 from agent_consensus.formats.escape import Escaped
 from agent_consensus.formats.names import encode_name
 from replication._util.grouping import group_by_key
+from replication._util.search import Search
 from replication._util.times import host_time_ms, parse_end_time, parse_time
 from replication.errors import ReplicationError, UsageError
 from replication.protocol.schema.tool_calls.permits import VerdictValue
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.activity.calls import CallFilter, CallHistogram, LoggedCall, count_calls, list_calls
+from replication.ui.activity.calls import CallFilter, CallHistogram, CallPage, LoggedCall, count_calls, list_calls
 from replication.ui.console import views
 from replication.ui.console.charts import Series, StackedChart, stacked_chart
 from replication.ui.console.context import Console
+from replication.ui.console.problems import explain
 from replication.ui.html import moment
 from replication.ui.text.agents import ARGUMENTS_OFF, describe_retention
 from replication.ui.text.calls import call_lines, preview_call, render_name
@@ -60,7 +61,7 @@ PRESETS: Final[Mapping[str, Mapping[str, str]]] = {
     "Errors, last hour": {"outcome": "error", "since": "1h"},
 }
 
-_FIELDS: Final = ("agent", "conversation", "tool", "outcome", "since", "until", "outvoted")
+_FIELDS: Final = ("q", "agent", "conversation", "tool", "outcome", "since", "until", "outvoted", "order")
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +78,11 @@ class ActivityQuery:
     selection: CallFilter
     end_ms: int
     range_ms: int
+
+    @property
+    def is_forward(self) -> bool:
+        """Whether the list starts with the oldest call, as a conversation does."""
+        return self.selection.is_timeline and "order" not in self.fields
 
 
 class CallRow(NamedTuple):
@@ -104,46 +110,80 @@ class CallRow(NamedTuple):
     verdicts: dict[tuple[VerdictValue, str], list[str]]
 
 
+class FoundCallRows(NamedTuple):
+    """One page of calls, with its rows in the order in which they are shown."""
+
+    items: list[CallRow]
+    page: CallPage
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self.page.next)
+
+
 def routes(console: Console) -> list[Route]:
     """Return the route of the Activity page."""
     return [Route("/activity", partial(_page, console))]
 
 
+async def find(console: Console, search: Search, limit: int) -> FoundCallRows:
+    """Return the newest calls that match a search."""
+    return await _read(console, CallFilter(search=search), limit)
+
+
+async def _read(
+    console: Console, selection: CallFilter, limit: int, cursor: str = "", *, is_forward: bool = False
+) -> FoundCallRows:
+    page = await list_calls(console.client, selection, cursor=cursor, limit=limit, is_forward=is_forward)
+    rows = [call_row(call, console.client.epoch_chain()) for call in page.calls]
+    return FoundCallRows(rows[::-1] if is_forward else rows, page)
+
+
 async def _page(console: Console, request: Request) -> Response:
     cursor = request.query_params.get("cursor", "")
+    fields = _fields(request.query_params)
+    since = fields.get("since", "")
+    ranges = RANGES if since in RANGES else RANGES | {since: since}
+    render = partial(
+        console.render, request, "activity.html", fields=fields, presets=PRESETS, outcomes=OUTCOMES, ranges=ranges
+    )
     try:
         query = parse_query(request.query_params, host_time_ms())
-        page, counts = await asyncio.gather(
-            list_calls(console.client, query.selection, cursor=cursor, limit=PAGE_SIZE), _counts(console, query)
+        found, counts = await asyncio.gather(
+            _read(console, query.selection, PAGE_SIZE, cursor, is_forward=query.is_forward), _counts(console, query)
         )
     except UsageError as error:
-        raise HTTPException(400, str(error)) from None
-    since = query.fields.get("since", "")
-    return console.render(
-        request,
-        "activity.html",
+        return render(status_code=400, hint=explain(error))
+    # An agent can put spaces around the name of a tool or a conversation, so the exact name is tried first.
+    trimmed = {name: value.strip() for name, value in fields.items()}
+    if not found.items and not cursor and trimmed != fields:
+        return console.redirect("/activity", **trimmed)
+    return render(
+        hint="",
         query=query,
-        page=page,
-        rows=[call_row(call, console.client.epoch_chain()) for call in page.calls],
+        found=found,
         arguments_off=ARGUMENTS_OFF,
-        retention=describe_retention(page),
+        retention=describe_retention(found.page),
         counts=counts,
         chart=None if counts is None else _chart(counts),
         chart_ms=query.range_ms or DEFAULT_CHART_MS,
         is_first_page=not cursor,
-        is_live=not cursor and "until" not in query.fields,
+        # A search can read the whole log, which is too much to repeat every few seconds.
+        is_live=(query.is_forward or not cursor) and "until" not in fields and not query.selection.search,
         pause_at=moment(query.end_ms + 1000, "%Y-%m-%dT%H:%M:%S"),
-        presets=PRESETS,
-        outcomes=OUTCOMES,
-        ranges=RANGES if since in RANGES else RANGES | {since: since},
     )
+
+
+def _fields(parameters: Mapping[str, str]) -> dict[str, str]:
+    return {name: parameters[name] for name in _FIELDS if parameters.get(name)}
 
 
 def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
     """Parse the page's query parameters, or raise `UsageError` if a value is invalid."""
-    fields = {name: parameters[name] for name in _FIELDS if parameters.get(name)}
-    if fields.get("outvoted", "1") != "1":
-        raise UsageError(f"Invalid value {fields['outvoted']!r:.40} for outvoted. Use 1, or omit the parameter.")
+    fields = _fields(parameters)
+    for name, only in ("outvoted", "1"), ("order", "newest"):
+        if fields.get(name, only) != only:
+            raise UsageError(f"Invalid value {fields[name]!r:.40} for {name}. Use {only}, or omit the parameter.")
     anchor = parameters.get("at") or str(now_ms)
     if not re.fullmatch(r"[1-9][0-9]{0,13}", anchor):
         raise UsageError(f"Invalid page position {anchor!r:.40}. Start again from the first page.")
@@ -160,13 +200,14 @@ def parse_query(parameters: Mapping[str, str], now_ms: int) -> ActivityQuery:
         since_ms=since_ms,
         until_ms=until_ms,
         conversation=fields.get("conversation", ""),
+        search=Search.parse(fields.get("q", "")),
     )
     return ActivityQuery(fields, selection, end_ms, end_ms - since_ms if since_ms else 0)
 
 
 async def _counts(console: Console, query: ActivityQuery) -> CallHistogram | None:
     """Return the numbers for the chart, or None if they are unavailable. The list is useful without them."""
-    if query.selection.conversation:
+    if query.selection.is_timeline or query.selection.search:
         return None
     since_ms = max(query.end_ms - (query.range_ms or DEFAULT_CHART_MS), 0)
     try:

@@ -8,18 +8,22 @@ from __future__ import annotations
 import asyncio
 import re
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from replication._util.limits import parse_proposal_id
+from replication._util.limits import MAX_PAGE_SIZE, parse_proposal_id
+from replication._util.search import Search
+from replication.api.call_search import grant_matches
+from replication.api.heights import HEIGHTS_VERSION
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
+from replication.api.messages.tool_calls.reviews import GrantInfo
 from replication.api.messages.voting import ProposalInfo
+from replication.errors import UsageError
 from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
-from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.grants import MAX_GRANT_DAYS
 from replication.ui.console import offers
 from replication.ui.console.cache import INBOX_PAGE_SIZE
@@ -27,6 +31,17 @@ from replication.ui.console.context import Console
 from replication.ui.text import grants as grant_text
 
 PAGE_SIZE: Final = 100
+
+
+class FoundGrants(NamedTuple):
+    """The grants in force that match a search. `next` is the position after which more can follow, or 0."""
+
+    items: list[GrantInfo]
+    next: int
+
+    @property
+    def has_more(self) -> bool:
+        return bool(self.next)
 
 
 def routes(console: Console) -> list[Route]:
@@ -52,16 +67,34 @@ async def is_in_force(console: Console, proposal: ProposalInfo) -> bool:
     return any(item.proposal_id == proposal.id for item in page.items)
 
 
+async def find(console: Console, search: Search, limit: int, after: int = 0) -> FoundGrants:
+    """Return the first `limit` grants in force that match a search, after the proposal number `after`."""
+    # A node of release 0.5 ignores the words, and its response could then not be compared with the others.
+    must_filter = search and console.cache.rules.protocol_version < HEIGHTS_VERSION
+    query = ListGrantsRequest(after, MAX_PAGE_SIZE) if must_filter else ListGrantsRequest(after, limit, search.text)
+    page = await console.cache.ask(query)
+    items = [item for item in page.items if grant_matches(search, item)]
+    return FoundGrants(items[:limit], parse_proposal_id(items[limit - 1].proposal_id) if items[limit:] else page.next)
+
+
 async def _page(console: Console, request: Request) -> Response:
     """Serve the grants after the proposal number `after`. `voted` names the call that the user just voted on."""
     position = re.fullmatch(r"[0-9]{1,15}", request.query_params.get("after", ""))
     after = int(position[0]) if position else 0
-    page = await console.cache.ask(ListGrantsRequest(after, PAGE_SIZE))
+    text = request.query_params.get("q", "")
+    try:
+        search = Search.parse(text)
+    except UsageError as error:
+        return console.render(request, "grants.html", status_code=400, q=text, hint=str(error))
+    page = await find(console, search, PAGE_SIZE, after)
     granted = {item.proposal_id for item in page.items}
-    proposed = [item for item in console.cache.open if item.kind is ProposalKind.GRANT and item.id not in granted]
+    waiting = (GrantInfo(item.id, item.grant) for item in console.cache.open if item.grant and item.id not in granted)
+    proposed = [item for item in waiting if grant_matches(search, item)]
     return console.render(
         request,
         "grants.html",
+        q=search.text,
+        hint="",
         page=page,
         after=after,
         proposed=proposed[:INBOX_PAGE_SIZE],
