@@ -149,3 +149,85 @@ def test_voter_whose_function_fails_shows_why_before_and_after_the_decision(page
     page.locator("#voted a").click()
     expect(page.locator("#decided")).to_contain_text("Approved")
     expect(row).to_have_text("node-4")
+
+
+def test_contested_quarantine_asks_for_the_approvals_that_decide_it_and_then_shows_the_tally(
+    page, console, cluster, client
+):
+    proposal = client.propose("quarantine", "agent-11", {"summary": "It is slow."}).id
+    client.vote(proposal, "approve", node="node-1")
+    client.vote(proposal, "reject", node="node-2")
+    needs = "2 more approvals from node-3 and node-4 to be approved now"
+    for path, place in ("/agent?name=agent-11", "#awaited"), (f"/proposals/{proposal}", "#pending"):
+        page.goto(console.url + path)
+        expect(page.locator(place)).to_contain_text(needs)
+    assert needs in " ".join(cluster.acp("show", proposal).out.split())
+    client.vote(proposal, "approve", node="node-3")
+    expect(page.locator("#pending")).to_contain_text("Needs 1 more approval from node-4 to be approved now")
+    client.vote(proposal, "approve", node="node-4")
+    tally = "3 approve, 1 reject, 0 abstain of 4; requires 3 votes for or against, with a majority in favor"
+    expect(page.locator("#tally")).to_have_text(f"{tally}.")
+    assert tally in " ".join(cluster.acp("show", proposal).out.split())
+
+
+def test_incident_is_one_item_with_its_reports_and_what_followed(page, console, cluster, client, check_page):
+    def report(score):
+        return client.propose("quarantine", "agent-12", {"score": score, "alert": EVIL}, incident="leak").id
+
+    first, second = report(61), report(74)
+    row = page.locator("#proposals li")
+    expect(row).to_contain_text(["2 reports from admin"])
+    expect(page).to_have_title("(1) Inbox · Agent Consensus")
+    expect(page.locator("#navigation .count")).to_contain_text("1")
+    row.locator("a").click()
+    expect(page.locator(".report .evidence")).to_contain_text([f"{EVIL}score61", f"{EVIL}score74"])
+    page.locator("#reason").fill("Both alerts are real.")
+    third = report(99)
+    expect(page.locator(f"#incident-{third}")).to_contain_text("Pending")
+    expect(page.locator("#reason")).to_have_value("Both alerts are real.")
+    check_page(page)
+    page.locator("#approve").click()
+    page.locator("#confirm-approve").click()
+    expect(page.locator("#voted")).to_have_text("Approved quarantine agent-12")
+    expect(page.locator("#empty")).to_be_visible()
+    [approved] = [name for name in (first, second, third) if client.get_proposal(name).approved]
+    expect(page.locator("#recent li", has_text="agent-12")).to_contain_text([f"{approved}, "])
+    expect(page.locator(f"#decided-{approved}")).to_contain_text("3 reports")
+
+    page.locator(f"#decided-{approved} a").click()
+    expect(page.locator("#agent-status")).to_contain_text("agent-12 is quarantined")
+    expect(page.locator(f"#incident-{third}")).to_contain_text("Superseded")
+    cluster.report_execution(client.get_proposal(approved))
+    expect(page.locator("#decided")).to_contain_text("fence-1 reported succeeded")
+    release = client.propose("release", "agent-12")
+    cluster.approve(release)
+    expect(page.locator(f"#incident-{release.id}")).to_contain_text("release agent-12")
+    expect(page.locator("#agent-status")).to_have_text("agent-12 is active.")
+
+
+def test_rejection_of_an_incident_covers_its_reports(page, client):
+    reports = [client.propose("escalate", "agent-13", {"score": score}, incident="noise").id for score in (1, 2, 3)]
+    expect(page.locator("#proposals li")).to_contain_text(["3 reports"])
+    page.locator("#proposals li a").click()
+    expect(page.locator(".report")).to_have_count(3)
+    page.locator("#reject").click()
+    page.locator("#confirm-reject").click()
+    expect(page.locator("#voted")).to_have_text("Rejected 3 of 3 reports")
+    assert {client.get_proposal(name).decision for name in reports} == {"rejected"}
+
+
+def test_notice_of_a_vote_without_a_quorum_becomes_its_result(open_page, cluster, client):
+    proposal = client.propose("quarantine", "agent-14", {"summary": "It left the sandbox."})
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as console:
+        page = open_page(signed_in=False)
+        page.goto(console.link)
+        wait_for_calls(page, proposal.id)
+        cluster.kill("node-3", "node-4")
+        expect(page.locator("#health")).to_contain_text("No quorum")
+        page.locator("#approve").click()
+        page.locator("#confirm-approve").click()
+        expect(page.locator("#voted")).to_contain_text("is not in the audit log yet")
+        with ThreadPoolExecutor(1) as thread:
+            list(thread.map(cluster.start_node, ("node-3", "node-4")))
+        expect(page.locator("#voted")).to_have_text("Voted to approve quarantine agent-14")
+        expect(page.locator("#closed")).to_contain_text("has already voted")

@@ -25,7 +25,6 @@ from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.schema.commands import Close, Receipt
 from replication.protocol.schema.signatures import Signed
 from replication.protocol.schema.turns import Turns
-from replication.ui.text.status import superseded_reason
 
 pytestmark = pytest.mark.cluster
 
@@ -98,7 +97,6 @@ def test_failing_escalation_is_superseded_by_a_termination(deployment):
     last = deployment.ended(escalation).receipts[-1]
     assert (last.outcome, termination.id in last.detail, "pager down" in last.detail) == ("superseded", True, True)
     assert "it was superseded" in deployment.cluster.acp("show", escalation.id).out
-    assert "pager down" in superseded_reason(deployment.ended(escalation))
     assert escalation.id not in {item.id for item in deployment.client.list_proposals(unconfirmed=True)}
     report = deployment.cluster.acp("audit", "report", "--agent", "failing", "--format", "csv").out
     assert '"superseded"' in report

@@ -19,18 +19,22 @@ from replication.api.messages.tool_calls.reviews import VerdictInfo
 from replication.api.messages.voting import ProposalInfo, VoteInfo
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.approvers import DeviceSigned
+from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
 from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.console.ballots import are_identical
+from replication.ui.console.ballots import are_identical, waiting_for
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser
+from replication.ui.console.incidents import fold
 from replication.ui.console.middleware import MAX_BODY_BYTES
 from replication.ui.console.pages.inbox import _find_calls, _following
 from replication.ui.console.queue import QueueFilter, QueuePage, read_page
 from replication.ui.console.voting import _is_counted, vote_on_calls
 
 EVIDENCE = {"tool": "pay", "arguments": {"amount": 1, "to": "é"}, "context": {}, "enforcer": "host", "call_id": "1"}
+RULES = ClusterRules(protocol_version=4)
 OPERATOR = ConsoleUser("olga", "", ("node-1",))
 PHONE = Phone("0" * 64, "anna")
 
@@ -84,6 +88,8 @@ def device_form(calls: list[ProposalInfo], value: Any, reason: str = "") -> dict
 
 class UnusedConsole:
     """A console that fails the test at any attempt to vote."""
+
+    cache = SimpleNamespace(rules=RULES)
 
     def __getattr__(self, name: str) -> object:
         raise AssertionError("the form was accepted")
@@ -149,7 +155,44 @@ def test_is_counted_with_only_a_late_vote_is_false() -> None:
 
 
 def test_find_calls_with_a_proposal_among_several_refuses_them() -> None:
-    console: Any = SimpleNamespace(cache=SimpleNamespace(open=(call(1), call(2, action="quarantine"))))
+    console: Any = SimpleNamespace(cache=SimpleNamespace(open=(call(1), call(2, action="quarantine")), rules=RULES))
     with pytest.raises(HTTPException) as raised:
         asyncio.run(_find_calls(console, [call(1).id, call(2).id]))
     assert raised.value.status_code == 400
+
+
+def report(number, key="a", **changes):
+    return call(number, **{"action": "quarantine", "request_id": f"incident.{key * 32}.{number:022d}"} | changes)
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ({}, {"key": "b"}),
+        ({}, {"action": "terminate"}),
+        ({}, {"target": "*"}),
+        ({}, {"request_id": "other"}),
+        ({"action": "restrict", "restriction": Restriction(deny=("a",))}, {"action": "restrict"}),
+        *[({"action": action}, {"action": action, "seen": 9}) for action in ("release", "governance", "grant")],
+    ],
+)
+def test_proposals_with_different_effects_are_no_incident_and_share_no_approval(first, second):
+    reports = [report(1, **first), report(2, **second)]
+    assert len(fold(reports, RULES)) == 2
+    assert refusal(reports, {"vote": "approve"}) == 409
+
+
+def test_reports_of_a_custom_action_are_one_item_but_are_approved_one_by_one():
+    reports = [report(number, action="wipe") for number in (1, 2)]
+    assert fold(reports, RULES) == [reports]
+    assert refusal(reports, {"vote": "approve"}) == refusal(reports, device_form(reports, "approve")) == 409
+
+
+def test_reports_are_not_folded_while_the_ledger_could_approve_each():
+    assert len(fold([report(1), report(2)], ClusterRules(protocol_version=3))) == 2
+
+
+@pytest.mark.parametrize(("value", "expected"), [("approve", [False, False, True]), ("reject", [False, True, True])])
+def test_new_report_asks_again_only_a_user_who_has_not_approved_its_incident(value, expected):
+    reports = report(1, votes=(VoteInfo("node-1", VoteValue(value), "", 0, 5, 17),)), report(2), report(3, "b")
+    assert list(map(waiting_for(SimpleNamespace(open=reports, rules=RULES), OPERATOR), reports)) == expected

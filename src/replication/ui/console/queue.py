@@ -16,6 +16,7 @@ from replication._util.turns import in_turns
 from replication.api.messages.voting import ProposalInfo
 from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
+from replication.ui.console.incidents import fold
 from replication.ui.console.review import kind_of
 from replication.ui.text.status import urgency
 
@@ -47,6 +48,7 @@ class QueuePage:
         proposals: The proposals other than tool calls that wait for the user. No filter hides them.
         groups: The calls that wait for the user, by agent.
         others: The calls and other proposals that wait only for others.
+        reports: For each row other than a call, by its ID: the open reports of its incident, or else only itself.
         end: The position of the next page.
         remaining: The number of proposals after this page.
     """
@@ -54,6 +56,7 @@ class QueuePage:
     proposals: list[ProposalInfo]
     groups: dict[str, list[ProposalInfo]]
     others: list[ProposalInfo]
+    reports: dict[str, list[ProposalInfo]]
     end: int
     remaining: int
 
@@ -61,6 +64,11 @@ class QueuePage:
     def calls(self) -> list[ProposalInfo]:
         """The calls that wait for the user, from top to bottom."""
         return [call for group in self.groups.values() for call in group]
+
+    def opened_by(self, row: str, awaits_vote: Callable[[ProposalInfo], bool]) -> list[str]:
+        """Return the IDs that a row displays. Of an incident, they are the reports that await the user, if any do."""
+        reports = self.reports.get(row, [])
+        return [item.id for item in reports if awaits_vote(item) == awaits_vote(reports[0])][:INBOX_PAGE_SIZE] or [row]
 
 
 def agent_of(call: ProposalInfo) -> str:
@@ -78,10 +86,12 @@ async def read_page(
     """
     urgent = sorted(cache.open, key=urgency)
     calls = [item for item in urgent if item.kind is ProposalKind.CALL and wanted.matches_names(item)]
+    proposals = sorted(
+        (item for item in urgent if item.kind is not ProposalKind.CALL), key=lambda item: not awaits_vote(item)
+    )
+    reports = {item[0].id: item for item in fold(proposals, cache.rules)}
     ordered = [
-        *sorted(
-            (item for item in urgent if item.kind is not ProposalKind.CALL), key=lambda item: not awaits_vote(item)
-        ),
+        *(item[0] for item in reports.values()),
         # Interleave the calls by agent, and then by enforcement point, which is a call's `requested_by`.
         *in_turns(in_turns(filter(awaits_vote, calls), agent_of), lambda call: call.requested_by),
         *(call for call in calls if not awaits_vote(call)),
@@ -100,6 +110,7 @@ async def read_page(
         proposals=[item for item in waiting if item.kind is not ProposalKind.CALL],
         groups=_by_agent(cache, (item for item in waiting if item.kind is ProposalKind.CALL)),
         others=[item for item in rows if not awaits_vote(item)],
+        reports=reports,
         end=end,
         remaining=max(0, len(ordered) - end),
     )

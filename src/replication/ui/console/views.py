@@ -145,6 +145,12 @@ def describe_deciders(proposal: ProposalInfo, voter: str, deciders: Deciders) ->
     return re.sub(rf"(?<=[ (]){re.escape(voter)}(?=[,: )]|\.(?: |$))", r"\g<0> (you)", text) if voter else text
 
 
+def describe_reports(reports: Sequence[ProposalInfo]) -> str:
+    """Return the number of an incident's reports, and the clients or voters that have sent them."""
+    sources = dict.fromkeys(item.requested_by or item.proposer_id for item in reports)
+    return f"{len(reports)} reports from {', '.join(sources)}"
+
+
 def voters_with(proposal: ProposalInfo, value: str) -> list[str]:
     """Return the approvers and voters who have cast a given vote so far, approvers first."""
     approvers = [f"@{vote.approver}" for vote in proposal.approvals if vote.value == value]

@@ -1,4 +1,4 @@
-"""Casts the vote that a user submits in the Inbox, on one proposal or on several tool calls at once.
+"""Casts the vote that a user submits in the Inbox, on one proposal, several tool calls or an incident.
 
 An operator's form names the vote, and the console tells the nodes of the operator's voters to cast it. An approver's
 form has a signature from the approver's device for each call, which the console only forwards. In both cases the
@@ -23,11 +23,14 @@ from replication.consensus.model import VoteValue
 from replication.errors import ReplicationError
 from replication.protocol.schema.approvers import Approval, DeviceSigned
 from replication.protocol.schema.fields import Signature
+from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.commands import ATTACK_MARK
 from replication.ui.console.ballots import are_identical, ballot_for
 from replication.ui.console.cache import MIN_REFRESH_SECONDS
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed
+from replication.ui.console.incidents import have_one_effect
+from replication.ui.console.problems import explain
 from replication.ui.text.status import can_vote_late, has_chosen
 
 CONFIRM_SECONDS: Final = 3.0
@@ -81,8 +84,8 @@ async def vote_on_calls(
     signed = decode_signed(form, _SignedVotes) if user.approver else None
     statements = {call.id: _statement(signed, user, call) for call in calls} if signed else {}
     value, reason = (VoteValue(signed.record.value), signed.record.reason) if signed else read_vote(form)
-    if value is not VoteValue.REJECT and not are_identical(calls):
-        raise HTTPException(409, "These calls are not identical, so none was allowed. Review them one by one.")
+    if value is not VoteValue.REJECT and not (are_identical(calls) or have_one_effect(calls, console.cache.rules)):
+        raise HTTPException(409, "These are not identical, so you have approved none of them. Review them one by one.")
     slots = asyncio.Semaphore(MAX_CONCURRENT_VOTES)
 
     async def vote_on(call: ProposalInfo) -> VoteResult:
@@ -93,15 +96,29 @@ async def vote_on_calls(
             while _is_pending(console, call, user, value) and time.monotonic() < deadline:
                 await asyncio.sleep(MIN_REFRESH_SECONDS)
                 call = await console.cache.reread(call)
-        if _is_counted(call, user, value):
-            return VoteResult(call, value, "")
-        if call.decided and any(has_chosen(call, name, value) for name in user.voters):
-            return VoteResult(call, value, "", is_late=True)
-        if _is_pending(console, call, user, value):
-            return VoteResult(call, value, problem or "The vote was sent, but is not in the audit log yet.")
-        return VoteResult(call, value, problem or "Voting has ended.")
+        return _result(console, call, user, value, problem)
 
-    return await asyncio.gather(*map(vote_on, calls))
+    results = await asyncio.gather(*map(vote_on, calls))
+    # The approval of one report has ended the others, whatever became of the votes on them.
+    approved = [result for result in results if result.call.approved and result.call.kind is not ProposalKind.CALL]
+    return approved or results
+
+
+def settled_votes(
+    console: Console, user: ConsoleUser, calls: Sequence[ProposalInfo], value: VoteValue
+) -> list[VoteResult]:
+    """Return the results of those unconfirmed votes that have since entered the audit log, or no longer can."""
+    return [_result(console, call, user, value) for call in calls if not _is_pending(console, call, user, value)]
+
+
+def _result(console: Console, call: ProposalInfo, user: ConsoleUser, value: VoteValue, problem: str = "") -> VoteResult:
+    if _is_counted(call, user, value):
+        return VoteResult(call, value, "")
+    if call.decided and any(has_chosen(call, name, value) for name in user.voters):
+        return VoteResult(call, value, "", is_late=True)
+    if _is_pending(console, call, user, value):
+        return VoteResult(call, value, problem or "The vote was sent, but is not in the audit log yet.")
+    return VoteResult(call, value, problem or "Voting has ended.")
 
 
 def _is_pending(console: Console, call: ProposalInfo, user: ConsoleUser, value: VoteValue) -> bool:
@@ -142,5 +159,5 @@ async def _cast(
     try:
         await console.client.call_confirmed(SubmitStatementRequest(encode(statement)))
     except ReplicationError as error:
-        return str(error)
+        return explain(error)
     return ""

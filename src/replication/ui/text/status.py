@@ -12,6 +12,7 @@ from agent_consensus.formats.escape import printable
 from agent_consensus.formats.names import EVERY_TARGET
 from replication._util.limits import LATE_VOTE_MS, LATE_VOTES_VERSION
 from replication._util.plural import pluralize
+from replication._util.times import host_time_ms
 from replication.api.incidents import is_superseded_report
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, Membership
 from replication.api.messages.voting import (
@@ -28,6 +29,7 @@ from replication.policy.approvers import groups_for
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tally import TallyCause
 from replication.protocol.schema.voting_rules import ClusterRules, ruled_as
+from replication.ui.text.grants import ending
 from replication.ui.text.labels import label, word_for
 
 MAX_LISTED_PROPOSALS: Final = 50
@@ -117,10 +119,6 @@ def missing_vote(proposal: ProposalInfo, now_ms: int) -> str:
     return "No vote yet" if is_recent else "Did not vote"
 
 
-def describe_awaited_approvals(*_):  # TEMPORARY
-    return ""
-
-
 def vote_counts(
     proposal: ProposalInfo,
     approver: ApproverInfo,
@@ -133,10 +131,6 @@ def vote_counts(
     name = APPROVER + approver.name
     is_member = not groups.isdisjoint(approver.groups) and name != proposal.excluded_approver
     return is_member or any(name in requirement.voters for requirement in proposal.missing)
-
-
-def approvals_needed(*_):  # TEMPORARY
-    return 1
 
 
 def group_counts(
@@ -207,7 +201,7 @@ def result_label(proposal: ProposalInfo) -> str:
     executed = is_executed(proposal)
     if executed is None:
         is_dropped = proposal.is_superseded and proposal.kind is ProposalKind.TASK
-        return label("not_executed" if is_dropped else state(proposal))
+        return label("not_executed" if is_dropped else ending(proposal, host_time_ms()) or state(proposal))
     return label("executed" if executed else "not_executed")
 
 
@@ -237,14 +231,6 @@ def execution_status(proposal: ProposalInfo, membership: Membership | None = Non
             return "gates deny the agent, but its processes were not stopped (the cluster has no executor)"
         return "not according to the audit log; the cluster has no executor"
     return "not yet, no executor has reported"
-
-
-def superseded_reason(proposal: ProposalInfo) -> str:
-    """Return a sentence that says why no executor will run an approved action, or an empty string."""
-    if proposal.kind is ProposalKind.TERMINATION:
-        return "A release or a newer terminate has ended it." if proposal.is_superseded else ""
-    details = [item.detail for item in proposal.receipts if item.outcome is ExecutionOutcome.SUPERSEDED]
-    return f"It was superseded, and no executor will run it: {''.join(details)}" if proposal.is_superseded else ""
 
 
 def is_executed(proposal: ProposalInfo) -> bool | None:
@@ -300,10 +286,6 @@ def duration(milliseconds: int) -> str:
         if count or parts or name == "s":
             parts.append(f"{count} {name}")
     return " ".join(part for part in parts[:2] if not part.startswith("0 ") or len(parts) == 1)
-
-
-def pending_voters(*_):  # TEMPORARY
-    return ""
 
 
 def describe_shadow_mode(agents: Sequence[str]) -> str:

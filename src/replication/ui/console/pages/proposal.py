@@ -25,11 +25,12 @@ from replication.ui.console import views
 from replication.ui.console.ballots import ballot_for
 from replication.ui.console.cache import RECENT_DECISIONS
 from replication.ui.console.context import Console
+from replication.ui.console.incidents import incident_history
 from replication.ui.console.offers import chosen_grants
 from replication.ui.console.pages.agents import recent_calls
 from replication.ui.console.pages.grants import is_in_force
 from replication.ui.console.review import load_review
-from replication.ui.console.stops import load_stop
+from replication.ui.console.stops import load_status_note, load_stop
 from replication.ui.console.voting import read_vote
 
 RECENT_CALLS: Final = 8
@@ -67,6 +68,8 @@ async def _page(console: Console, request: Request) -> Response:
         ballot=ballot_for(console, user, proposal),
         is_in_force=await is_in_force(console, proposal),
         review=await load_review(console, proposal),
+        history=await incident_history(cache, [proposal]),
+        status_note=await load_status_note(console, proposal),
         shows_agent=shows_agent,
         earlier=earlier,
         calls=calls,
