@@ -16,7 +16,7 @@ from replication.ui.console.app import page_routes
 from replication.ui.console.devices import DeviceSignIn
 from replication.ui.console.links import LinkSignIn
 
-DOWNLOADS = {"/proposals/{name}/certificate"}
+DOWNLOADS = {"/proposals/{name}/certificate", "/audit/decisions.csv"}
 """The GET routes that return a file instead of a page."""
 
 SECRET_PATH = re.compile(r"^/[\w-]{22}(?=/)")

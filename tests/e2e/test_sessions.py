@@ -253,6 +253,18 @@ def test_decided_proposals_are_searched_by_agent_from_the_newest(client):
         client.call(ListProposalsRequest(ProposalStatus.OPEN, agent="crew"))
 
 
+def test_search_for_words_pages_through_the_open_or_the_decided_proposals(client):
+    ids = [client.propose("quarantine", f"shop-{n}", {"order": f"Z-{n % 2}77"}).id for n in range(7)]
+    for name in ids[:5]:
+        client.close_proposal(name)
+    for status, expected in (None, [ids[4], ids[2], ids[0]]), (ProposalStatus.OPEN, [ids[6]]):
+        pages = list(client.pages(ListProposalsRequest(status, page_size=1, search="z-077 SHOP")))
+        assert [item.id for page in pages for item in page.items] == expected
+        assert [page.verified for page in pages] == [True] * len(expected)
+    with pytest.raises(UsageError):
+        client.call(ListProposalsRequest(search="x" * 201))
+
+
 def test_cluster_session_tally_of_undecided_proposal_is_pending(manual_cluster: Cluster) -> None:
     with connect(manual_cluster.directory) as session:
         proposal_id = session.propose("node-1", "quarantine", next(TARGETS))

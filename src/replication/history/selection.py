@@ -5,8 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from agent_consensus.formats.names import covers, may_stop
+from replication._util.search import Search
+from replication.api.heights import HEIGHTS_VERSION
 from replication.consensus.approval import GOVERNANCE, PERMIT
 from replication.consensus.holds import STATUS_ACTIONS
+from replication.errors import UsageError
+from replication.protocol.schema.voting_rules import ClusterRules
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +44,15 @@ class ProposalFilter:
         """Return whether the period is unlimited, or includes one of the times. None and 0 stand for no time."""
         is_unlimited = not self.since_ms and not self.until_ms
         return is_unlimited or any(at and self.since_ms <= at <= (self.until_ms or at) for at in times_ms)
+
+
+def require_search(search: Search, rules: ClusterRules) -> None:
+    """Raise `UsageError` for a search while the cluster may have a node that would ignore it, and list everything."""
+    if search and rules.protocol_version < HEIGHTS_VERSION:
+        raise UsageError(
+            f"A search for words in proposals needs protocol version {HEIGHTS_VERSION}, which the voters have not "
+            "activated. Until they do, look for a proposal by its ID or by the whole name of its agent."
+        )
 
 
 def _concerns(agent: str, action: str, target: str) -> bool:

@@ -108,6 +108,8 @@ def test_console_with_a_faulty_voter_shows_only_the_truth(cluster: Cluster, *, i
         "/limits": "refund: 7 calls in 24h",
         "/cluster": "Tolerates 1 more fault",
         "/audit?proposal=1&outcome=rejected": "innocent",
+        "/audit?q=RUMOR": "innocent",
+        "/search?q=true+reason": "quarantine undecided",
         "/audit": "Rejected",
         "/audit/entries": "prop-0003",
     }

@@ -10,7 +10,8 @@ from replication.node.runtime.driver import Driver
 from replication.node.storage.proposal_index import SEARCH_SPAN
 from replication.node.storage.proposal_search import SearchScope
 
-PAUSE_SECONDS: Final = 0.1
+ROUND_PAUSE_SECONDS: Final = 5.0
+STEP_PAUSE_SECONDS: Final = 0.05
 """The pause after each step in the background, which keeps that work to a few percent of a processor."""
 
 
@@ -26,12 +27,14 @@ async def find_numbers(driver: Driver, search: Search, scope: SearchScope, numbe
 async def prepare_searches(driver: Driver) -> None:
     """Keep the words of the newest proposals in memory, so that the first search is as fast as the next."""
     while True:
+        await asyncio.sleep(ROUND_PAUSE_SECONDS)
         size = driver.audit_size
         end = await driver.read(lambda store: store.state.proposals) + 1
-        numbers = range(max(0, end - SEARCH_SPAN), end)
-        while numbers:
-            _, numbers = await _step(driver, Search(), SearchScope(), numbers)
-            await asyncio.sleep(PAUSE_SECONDS)
+        for is_open in True, False:
+            numbers = range(max(0, end - SEARCH_SPAN), end)
+            while numbers:
+                _, numbers = await _step(driver, Search(), SearchScope(is_open), numbers)
+                await asyncio.sleep(STEP_PAUSE_SECONDS)
         await driver.wait_beyond(size)
 
 

@@ -43,7 +43,7 @@ _CANDIDATES: Final = (
     "SELECT number, proposals.digest, iif(?, (SELECT line FROM evidence JOIN disclosures USING (slot) "  # noqa: S608  # constants
     "WHERE evidence.number = proposals.number), NULL), "
     # All that can be added to a decided proposal: its receipts, and the ballots under its `late_key`.
-    "reports || '/' || (SELECT count(*) FROM ballots WHERE voter = printf('late prop-%04d', number)) "
+    "reports || (SELECT '/' || total(entry) FROM ballots WHERE voter = printf('late prop-%04d', number)) "
     f"FROM proposals WHERE status {{}} 'open' AND {SEARCH_FILTER} ORDER BY number DESC"
 )
 
@@ -96,7 +96,7 @@ class ProposalSearch:
                 if words is None or words.version != version:
                     words = self._read_words(number, digest, version)
                     cost += _READING_COST
-                evidence = _unescaped(bytes(decode(line, Disclosure).evidence)) if line else ""
+                evidence = _document_text(bytes(decode(line, Disclosure).evidence)) if line else ""
                 if search and search.matches((words.text, evidence), *words.times_ms):
                     found.append(number)
                 cost += len(words.text) + len(evidence)
@@ -112,7 +112,7 @@ class ProposalSearch:
         proposal = chain.proposal_of(row.entry)
         counted = self._state().open[digest] if row.tally is None else chain.data(row.tally, Tally)
         texts = [name, proposal.action, decode_name(proposal.target), proposal.proposer, proposal.requested_by]
-        texts += [_unescaped(evidence_text(proposal.evidence) or b""), row.decision]
+        texts += [_document_text(evidence_text(proposal.evidence) or b""), row.decision]
         if proposal.call:
             texts += [proposal.call.tool, *(f"{by}\n{item.reason}" for by, item in proposal.call.verdicts.items())]
         if proposal.grant:
@@ -138,11 +138,11 @@ class ProposalSearch:
         return {vote.proposal: f"{ballot.signer}\n{vote.requested_by}\n{vote.reason}" for vote in votes}
 
 
-def _unescaped(document: bytes) -> str:
-    """Return a JSON document with the characters that its escape sequences stand for."""
+def _document_text(document: bytes) -> str:
+    """Return a JSON document as the pages print it, and with the characters that its escapes stand for."""
     text = document.decode()
     if "\\" not in text:
         return text
     # The whole document becomes one JSON string, because a regular expression would take long for many escapes.
     escaped = text.replace("\\\\", "\\u005c").replace('\\"', '"').replace('"', '\\"')
-    return str(json.loads(f'"{escaped}"'))
+    return "\n".join((text, json.loads(f'"{escaped}"')))

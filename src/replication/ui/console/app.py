@@ -18,6 +18,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
+from agent_consensus.formats.escape import printable_message
 from replication._util.http import connection_of
 from replication._util.listener import ANONYMOUS
 from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
@@ -31,6 +32,7 @@ from replication.ui.console.pages import (
     inbox,
     limits,
     proposal,
+    search,
     stop,
     verification,
 )
@@ -44,7 +46,7 @@ MAX_WAITING_PAGES: Final = 8
 
 def page_routes(console: Console) -> list[Route]:
     """Return the routes that require a signed-in user."""
-    pages = inbox, proposal, agents, stop, activity, grants, limits, cluster, audit, verification
+    pages = inbox, proposal, agents, stop, activity, grants, limits, cluster, audit, verification, search
     return [route for page in pages for route in page.routes(console)]
 
 
@@ -121,7 +123,9 @@ async def _error_page(console: Console, request: Request, error: Exception) -> R
     if isinstance(error, NotSignedInError):
         return console.render(request, "sign_in.html", status_code=403)
     if isinstance(error, HTTPException):
-        return console.render(request, "problem.html", status_code=error.status_code, detail=error.detail)
+        return console.render(
+            request, "problem.html", status_code=error.status_code, detail=printable_message(error.detail)
+        )
     if isinstance(error, ConflictError | InvalidArgumentError | UsageError):
         return console.render(request, "problem.html", status_code=409, detail=explain(error))
     hint = "" if request.method == "GET" else " The request may still take effect. It is safe to repeat."
