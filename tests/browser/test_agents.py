@@ -13,6 +13,7 @@ from tests.browser.office import Conversation, Office
 from tests.support.dev_cluster import until
 
 CheckPage = Callable[..., None]
+OpenPage = Callable[..., Page]
 PROPOSAL_URL = re.compile(r"/proposals/(prop-\d+)$")
 
 
@@ -72,7 +73,7 @@ def test_list_with_many_sub_agents_folds_and_pages_them(page: Page, dev: Office)
     expect(page.get_by_role("rowheader")).to_have_text([f"swarm/{number}" for number in range(50, 55)])
 
 
-def test_stop_of_an_unseen_name_works_without_javascript(open_page: Callable[..., Page], dev: Office) -> None:
+def test_stop_of_an_unseen_name_works_without_javascript(open_page: OpenPage, dev: Office) -> None:
     page = open_page(java_script_enabled=False)
     page.goto(f"{dev.url}/agents")
     page.get_by_label("Agent name").fill("unseen-bot")
@@ -81,6 +82,9 @@ def test_stop_of_an_unseen_name_works_without_javascript(open_page: Callable[...
     page.get_by_role("alertdialog").get_by_label("Reason").fill("Its key leaked.")
     page.keyboard.press("Enter")
     dev.wait_for_status("unseen-bot/child", "quarantined")
+    page.goto(f"{dev.url}/agents?name=unseen-bot")
+    expect(page.locator("#held .remark")).to_have_text(re.compile(r"node-\d.*\(on behalf of .+\): Its key leaked\.$"))
+    assert '): "Its key leaked."' in dev.acp("agents", "--prefix", "unseen-bot").stdout
 
 
 def test_restriction_with_a_bad_pattern_keeps_the_input(
@@ -89,7 +93,13 @@ def test_restriction_with_a_bad_pattern_keeps_the_input(
     open_form(page, dev, "limited-bot", "restrict")
     page.get_by_label("Tools to deny").fill("send_(mail|sms)")
     page.get_by_role("button", name="Propose").click()
-    expect(page.get_by_role("alert")).to_contain_text("Nothing was proposed.")
+    expect(page.get_by_role("alert")).to_contain_text("the only special character is *")
+    for _ in range(2):  # The second update starts after the first has been applied.
+        page.wait_for_event("requestfinished", lambda request: "x-live-update" in request.headers)
+    expect(page.get_by_label("Tools to deny")).to_have_value("send_(mail|sms)")
+    page.get_by_label("Tools to deny").clear()
+    page.get_by_role("button", name="Propose").click()
+    expect(page.get_by_role("alert")).to_contain_text("Enter a tool to deny")
     assert all("400" in error for error in page_errors[page].take())
     page.get_by_label("Tools to deny").fill("send_*, pay")
     page.get_by_label("Tools that need approval").fill("*")
@@ -104,18 +114,71 @@ def test_release_form_spares_a_hold_that_was_approved_meanwhile(page: Page, dev:
     open_form(page, dev, "racing-bot", "release")
     newer = place_hold(dev, "restrict", "racing-bot")
     expect(page.locator("#holds")).to_contain_text(newer)
-    expect(page.locator("#release li")).to_have_text([f"quarantine {shown}"])
+    expect(page.locator("#release .changed")).to_be_visible()
+    expect(page.locator("#release ul").first).to_have_text(f"quarantine {shown}")
     page.get_by_role("button", name="Yes, release").click()
     dev.wait_for_status("racing-bot", "restricted")
 
 
+def test_release_on_a_page_from_before_a_newer_stop_says_that_it_remains(open_page: OpenPage, dev: Office) -> None:
+    for name, action, noun in ("stale-1", "quarantine", "quarantine"), ("stale-2", "terminate", "termination"):
+        place_hold(dev, "quarantine", name)
+        page = open_page(java_script_enabled=False)
+        open_form(page, dev, name, "release")
+        newer = place_hold(dev, action, name)
+        page.get_by_role("button", name="Yes, release").click()
+        result = f"{newer}. This newer {noun} remains, and keeps the agent stopped."
+        expect(page.locator("#result")).to_contain_text(result)
+    page.locator("#releases a").click()
+    expect(page.locator("#agent-status")).to_contain_text(result)
+
+
+def test_buttons_follow_the_status_and_keep_the_typed_text(page: Page, dev: Office) -> None:
+    page.goto(f"{dev.url}/agent?name=live-bot")
+    stop, release = page.get_by_role("button", name="Stop agent", exact=True), page.locator("#release")
+    expect(release).to_be_hidden()
+    first = place_hold(dev, "quarantine", "live-bot")
+    release.locator("summary").click()
+    expect(stop).to_have_count(0)
+    release.get_by_label("Reason").fill("It is fixed.\nReally.")
+    with dev.client() as client:
+        dev.decide(client.propose("release", "live-bot").id)
+    expect(stop).to_be_visible()
+    expect(release.get_by_role("button")).to_have_count(0)
+
+    second = place_hold(dev, "quarantine", "live-bot")
+    expect(release.locator(".changed")).to_be_visible()
+    expect(release.get_by_role("button", name="Yes, release")).to_have_count(0)
+    release.get_by_role("button", name="Show the current holds").click()
+    expect(release.locator("li")).to_have_text([f"quarantine {second}"])
+    release.get_by_role("button", name="Yes, release").click()
+    expect(page.locator("#result")).to_contain_text("live-bot is active.")
+    expect(page.locator("#releases")).not_to_contain_text(first)
+    assert page.locator("#releases q").inner_text() == "It is fixed.\nReally."
+
+
+def test_stop_after_that_of_a_colleague_keeps_its_dialog_and_says_so(page: Page, dev: Office) -> None:
+    page.goto(f"{dev.url}/agent?name=second-bot")
+    page.get_by_role("button", name="Stop agent", exact=True).click()
+    page.get_by_role("alertdialog").get_by_label("Reason").fill("Too late.")
+    hold = place_hold(dev, "quarantine", "second-bot")
+    expect(page.locator("#standing .result")).to_contain_text("Quarantined")
+    expect(page.get_by_role("alertdialog").get_by_label("Reason")).to_have_value("Too late.")
+    page.get_by_role("button", name="Yes, stop agent").click()
+    expect(page.locator("#result")).to_contain_text(f"proposed. second-bot is quarantined by quarantine {hold}.")
+
+
 @pytest.mark.parametrize(
-    ("button", "status"), [("Yes, release", "active"), ("Yes, release, but keep the newer restrictions", "restricted")]
+    ("name", "holds", "button", "status"),
+    [
+        ("soon-active", "quarantine restrict", "Yes, release", "active"),
+        ("keeps-newer", "quarantine restrict", "Yes, release, but keep the restrictions", "restricted"),
+        ("keeps-older", "restrict quarantine", "Yes, release, but keep the restrictions", "restricted"),
+    ],
 )
-def test_release_takes_two_clicks(page: Page, dev: Office, button: str, status: str) -> None:
-    name = f"soon-{status}"
-    place_hold(dev, "quarantine", name)
-    place_hold(dev, "restrict", name)
+def test_release_takes_two_clicks(page: Page, dev: Office, name: str, holds: str, button: str, status: str) -> None:
+    for action in holds.split():
+        place_hold(dev, action, name)
     page.goto(f"{dev.url}/agent?name={name}")
     page.get_by_text("Release", exact=True).click()
     page.get_by_role("button", name=button, exact=True).click()
@@ -141,7 +204,7 @@ def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
             (400, {"action": "release", "seen": "99999"}),
             (400, {"action": "terminate"}),
             (400, {"action": "restrict"}),
-            (400, {"action": "release", "seen": "1", "deny": "x"}),
+            (400, {"action": "release", "keep": "0"}),
             (400, {"action": "restrict", "deny": "x", "reason": " "}),
             (400, {"action": "restrict", "deny": "x", "nonce": ""}),
             (403, {"action": "restrict", "deny": "x", "key": "wrong"}),

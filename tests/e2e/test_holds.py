@@ -62,6 +62,17 @@ def test_release_with_keep_option_ends_quarantine_but_keeps_restriction(cluster:
     assert gate.require("mover").restrictions == (Restriction(deny=("shell",)),)
 
 
+def test_release_with_keep_restrictions_renews_an_older_restriction_first(cluster: Cluster) -> None:
+    assert cluster.acp("propose", "restrict", "keeper", "--deny", "shell", "--wait").code == ExitCode.OK
+    cluster.decide("keeper")
+    assert cluster.acp("propose", "release", "keeper", "--keep-restrictions", "--wait").code == ExitCode.OK
+    with cluster.client() as client:
+        (kept,) = client.holds("keeper")
+        *_, renewal, release = client.list_proposals()
+    assert (kept.proposal_id, kept.restriction.deny) == (renewal.id, ("shell",))
+    assert renewal.decided_ms <= release.created_ms
+
+
 def test_policy_input_for_release_lists_affected_holds(cluster: Cluster) -> None:
     quarantine = cluster.decide("ended")
     cluster.decide("ended", "terminate")
@@ -167,6 +178,7 @@ def test_list_holds_on_node_without_quorum_fails(make_cluster: MakeCluster) -> N
         ("quarantine", "agent-7", "--seen", "1"),
         ("release", "agent-7", "--keep", "1", "--seen", "1"),
         ("release", "agent-7", "--keep", "9999"),
+        ("quarantine", "agent-7", "--keep-restrictions"),
     ],
 )
 def test_propose_with_misused_release_options_fails(cluster: Cluster, arguments: tuple[str, ...]) -> None:

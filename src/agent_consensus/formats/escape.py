@@ -59,6 +59,14 @@ def printable(text: str) -> str:
     return _UNUSUAL.sub(lambda run: _escaped(run, _as_python), text)
 
 
+def printable_message(message: str) -> Escaped:
+    """Return the message of an error as `printable` does, but leave its backslashes.
+
+    A message has already escaped the values that it quotes, so a backslash in it starts an escape.
+    """
+    return Escaped("\\".join(map(printable, message.split("\\"))))
+
+
 def printable_json(text: str) -> str:
     """Replace invisible and control characters in JSON text with JSON escapes, without changing its value.
 

@@ -10,6 +10,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from replication._util.codec import TaggedStruct
+from replication.api.messages.agents import MAX_REASON_LENGTH, TypedReason
 from replication.api.messages.common import T, copy_into
 from replication.api.messages.tool_calls.reviews import VerdictInfo
 from replication.api.messages.voting import (
@@ -20,6 +21,7 @@ from replication.api.messages.voting import (
     TallyInfo,
     VoteInfo,
 )
+from replication.consensus.approval import APPROVER
 from replication.consensus.model import Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.approvers import Approval
 from replication.protocol.schema.audit_chain import CommittedBallot, Entry
@@ -160,3 +162,14 @@ def data_of(entry: Entry, kind: type[T]) -> T:
     if not isinstance(entry.data, kind):
         raise TypeError(f"The audit entry does not contain a {kind.__name__}")
     return entry.data
+
+
+def typed_reasons(proposal: ProposalInfo) -> tuple[TypedReason, ...]:
+    """Return the reasons of the people who approved a proposal. A vote that no client requested is a policy's."""
+    signed = [(APPROVER + item.approver, "", item.value, item.reason) for item in proposal.approvals]
+    cast = [(item.voter_id, item.requested_by, item.value, item.reason) for item in proposal.votes if item.requested_by]
+    return tuple(
+        TypedReason(author, requested_by, reason[:MAX_REASON_LENGTH])
+        for author, requested_by, value, reason in (*signed, *cast)
+        if value is VoteValue.APPROVE and reason
+    )

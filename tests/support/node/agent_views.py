@@ -52,8 +52,8 @@ class InProcessVoters:
         requests: The number of requests so far.
     """
 
-    def __init__(self) -> None:
-        self.ledger = LedgerBuilder()
+    def __init__(self, **ledger_options: Any) -> None:
+        self.ledger = LedgerBuilder(**ledger_options)
         self.tables = {voter: SeenAgentTable(sqlite3.connect(":memory:")) for voter in self.ledger.epoch.ids}
         self.faults: dict[str, Callable[[Any, Any], Any]] = {}
         self.requests = 0

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,6 +20,7 @@ from replication.api.client import Client, ClientConfig
 from replication.errors import RemoteError
 from replication.protocol.schema.approvers import DEVICE_REQUEST_TTL_MS, DeviceSigned, RequestStop
 from replication.protocol.schema.proposals import STOP_PREFIX
+from replication.protocol.schema.restrictions import Restriction
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -89,3 +93,34 @@ def test_operators_with_a_decoy_and_a_dead_node_join_one_stop(cluster: Cluster) 
         visitor = console.visitor()
         assert visitor.request("/stop?name=c", {"key": "forged"}).status == 403
         press(visitor, "c", ">Quarantined<")
+
+
+def test_operators_at_their_own_consoles_share_a_renewal_and_a_release(cluster: Cluster) -> None:
+    config = ClientConfig.from_directory(cluster.directory)
+    page = "/agent?name=a"
+    with cluster.client() as client, ExitStack() as consoles:
+        approve(cluster, client, client.propose("restrict", "a", deny=["send_*"]).id)
+        visitors = [consoles.enter_context(served_console(config, voter)).visitor() for voter in cluster.ids[:3]]
+
+        def submit(visitor: Visitor, path: str, **fields: str) -> str:
+            response = visitor.request(path, {"key": visitor.key(page), "nonce": "1", "action": "release"} | fields)
+            assert response.status == 303, response.text
+            return response.headers["location"]
+
+        for number, visitor in enumerate(visitors):
+            submit(visitor, "/stop?name=a", reason=f"Stop {number}.")
+        until(lambda: re.search(r'node-2 \(on behalf of [^)]+\): "Stop 1."', cluster.acp("agents", "a").out))
+
+        with ThreadPoolExecutor(2) as pool:
+            results = list(pool.map(lambda visitor: submit(visitor, page, keep="2"), visitors[:2]))
+        assert all("after=renewal" in result for result in results)
+        assert all(item.action == "restrict" for item in client.list_proposals("open"))
+        release = submit(visitors[2], page, keep="2", reason="It is fixed.")
+        assert "/proposals/" in release
+        until(lambda: re.search("It is fixed.*Needs 2 more approvals", visitors[0].request(page).text, re.DOTALL))
+        assert re.search("Needs 2 more approvals.*It is fixed", cluster.acp("agents", "a").out, re.DOTALL)
+        assert submit(visitors[0], page, keep="2") == release
+        assert "after=release" in submit(visitors[1], page, keep="2")
+        (kept,) = (hold for hold in client.holds("a") if not hold.pending)
+        assert kept.restriction == Restriction(("send_*",))
+        assert sum(item.action == "release" for item in client.list_proposals()) == 1

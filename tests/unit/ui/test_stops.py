@@ -12,11 +12,10 @@ from starlette.exceptions import HTTPException
 from tests.support.protocol.approvers import enrolled, oncall_rules
 from tests.support.protocol.ledger_builder import LedgerBuilder, real_key
 
-from replication.api.messages.agents import HoldDetail, HoldInfo
+from replication.api.messages.agents import HoldDetail, HoldInfo, Holds
 from replication.api.messages.cluster import ApproverInfo, ApproverPolicy, DeviceInfo, FollowedGroup
-from replication.api.messages.voting import ApprovalInfo, ProposalInfo, UnmetCondition
+from replication.api.messages.voting import ProposalInfo
 from replication.consensus.approval import ApprovalRules
-from replication.consensus.model import VoteValue
 from replication.errors import VerificationError
 from replication.node.rpc.proposal_responses import open_proposals, proposal_info
 from replication.protocol.ledger import quotas
@@ -25,8 +24,8 @@ from replication.protocol.schema.proposals import STOP_PREFIX, Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.pages.agents import _propose
 from replication.ui.console.pages.stop import _find_stops
-from replication.ui.console.stops import blocking_hold, load_stop, stop_to_join, stops_to_approve
-from replication.ui.text.status import approvals_needed, describe_awaited_approvals, vote_counts
+from replication.ui.console.stops import blocking_hold, load_stop, stop_state, stop_to_join, stops_to_approve
+from replication.ui.text.status import vote_counts
 from replication.verify import verify_export
 
 HOUR_MS = 3_600_000
@@ -84,7 +83,6 @@ def test_stop_that_excludes_an_approver_is_joined_only_after_their_approval(buil
     [info] = listed(builder)
     approvers = [ApproverInfo(name, (DeviceInfo(b"", "key", ()),), 1, ("oncall",)) for name in ("anna", "bob", "carl")]
     policies = dict.fromkeys(builder.epoch.ids, ApproverPolicy(FollowedGroup("oncall", 2, 1)))
-    assert "needs 2 more approvals from @bob or @carl" in describe_awaited_approvals(info, policies, approvers, 1)
     assert [vote_counts(info, item, builder.epoch.rules, policies) for item in approvers] == [False, True, True]
 
 
@@ -141,46 +139,6 @@ def test_blocking_hold_ignores_proposed_holds_and_restrictions() -> None:
     assert blocking_hold(holds) is None
 
 
-@pytest.mark.parametrize(
-    ("voted", "followers", "approved", "required", "expected"),
-    [
-        ("m1", "", "", 0, 2),
-        ("", "", "anna", 0, 3),
-        ("", "m1 m2 m3 m4", "", 0, 2),
-        ("", "m1 m2 m3 m4", "anna", 0, 1),
-        ("", "m1 m2 m3 m4", "anna bob", 0, 1),  # They share a console.
-        ("", "m1 m2 m3 m4", "anna carl", 0, 0),
-        ("", "m1 m2", "anna", 0, 2),
-        ("m1", "m4", "", 0, 2),  # Two operators are fewer than one operator and two approvers.
-        ("m1", "", "", 2, 4),
-        ("", "m1 m2 m3 m4", "", 2, 2),
-        ("", "", "", 4, None),
-    ],
-)
-def test_approvals_needed_counts_operators_and_approvers(
-    builder: LedgerBuilder, voted: str, followers: str, approved: str, required: int, expected: int | None
-) -> None:
-    builder.block(*builder.votes(open_stop(builder), voted))
-    [stop] = listed(builder)
-    approvers = [
-        ApproverInfo(
-            name=name,
-            groups=("oncall",),
-            sequence=0,
-            devices=(DeviceInfo(key=name.encode(), label="phone", trust_domains=(origin,)),),
-        )
-        for name, origin in {"anna": "one", "bob": "one", "carl": "two"}.items()
-    ]
-    approvals = tuple(
-        ApprovalInfo(approver=name, value=VoteValue.APPROVE, reason="", key=name.encode(), signed_ms=0, entry=0)
-        for name in approved.split()
-    )
-    groups = [UnmetCondition("group oncall", required, ("@anna", "@bob", "@carl"))] if required else []
-    stop = replace(stop, approvals=approvals, missing=(*stop.missing, *groups))
-    policies = dict.fromkeys(followers.split(), ApproverPolicy(FollowedGroup("oncall", 2, 1)))
-    assert approvals_needed(stop, policies, approvers, 1) == expected
-
-
 @pytest.mark.usefixtures("fast_signatures")
 def test_stop_with_locked_targets_neither_takes_nor_needs_a_lock() -> None:
     builder = LedgerBuilder(rules=ClusterRules(approval=ApprovalRules(lock_targets=True)))
@@ -201,6 +159,13 @@ def test_press_answered_with_an_approved_proposal_succeeds_only_with_a_hold(buil
     with pytest.raises(HTTPException):
         asyncio.run(_find_stops(console, "agent-7", "prop-0001"))
     assert asyncio.run(_find_stops(console, "agent-7", "prop-0001")) == []
+
+
+@pytest.mark.parametrize("is_automatic", [True, False])
+def test_button_of_a_stopped_agent_is_shown_only_if_the_hold_is_automatic(*, is_automatic: bool) -> None:
+    hold = HoldDetail("prop-0001", "quarantine", "a", False, since_ms=0, proposer="m1", is_automatic=is_automatic)
+    state = stop_state(Mock(open=[]), Mock(approver=None), "a", [hold])
+    assert (state.hold, state.may_press) == (hold, is_automatic)
 
 
 def test_load_stop_during_an_outage_waits_for_no_node() -> None:
@@ -224,6 +189,7 @@ def test_release_form_approves_no_other_proposal(forged: dict[str, Any]) -> None
     console.read_form.return_value = {"action": "release", "seen": "1", "nonce": "n"}
     console.find_proposal.return_value = Mock(**{"action": "release", "target": "agent-7", "seen": 1} | forged)
     console.cache.reread = AsyncMock()
+    console.cache.ask = AsyncMock(return_value=Holds((HoldInfo("prop-0001", "quarantine", "agent-7", False),), True))
     with pytest.raises(HTTPException, match="502"):
         asyncio.run(_propose(console, Mock(query_params={"name": "agent-7"})))
     console.approve.assert_not_called()

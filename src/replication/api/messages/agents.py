@@ -25,6 +25,11 @@ class HoldInfo(Struct, frozen=True):
     pending: bool
     restriction: Restriction | None = None
 
+    @property
+    def number(self) -> int:
+        """The number of the hold's proposal."""
+        return parse_proposal_id(self.proposal_id)
+
 
 class Holds(Struct, frozen=True):
     """The holds on an agent and on its parent agents.
@@ -38,6 +43,14 @@ class Holds(Struct, frozen=True):
     """Whether f + 1 current voters have confirmed this response to the client."""
 
 
+class TypedReason(Struct, frozen=True):
+    """The reason that a person gave with an approval. `author` is a voter, or an approver such as "@anna"."""
+
+    author: str
+    requested_by: str
+    text: Annotated[str, Meta(max_length=MAX_REASON_LENGTH)]
+
+
 class HoldDetail(HoldInfo, frozen=True, kw_only=True):
     """A hold with its origin. `requested_by`, `is_automatic` and `reason` are the proposer's claims."""
 
@@ -48,11 +61,9 @@ class HoldDetail(HoldInfo, frozen=True, kw_only=True):
     is_automatic: bool = False
     reason: Annotated[str, Meta(max_length=MAX_REASON_LENGTH)] = ""
     is_evidence_missing: bool = False
-
-    @property
-    def number(self) -> int:
-        """The number of the hold's proposal."""
-        return parse_proposal_id(self.proposal_id)
+    typed_reasons: tuple[TypedReason, ...] = ()
+    is_from_genesis: bool = False
+    """Whether the hold comes from the genesis file. `reason` then names its origin."""
 
 
 class HeldAgent(Struct, frozen=True):

@@ -7,7 +7,6 @@ This module prints them, as a list in `_list_result` or for one agent in `_agent
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Annotated, Final, Literal
@@ -19,19 +18,23 @@ from agent_consensus.formats.escape import Escaped, concat
 from agent_consensus.formats.names import EVERY_TARGET, encode_name
 from agent_consensus.results import AgentStatus
 from replication._util.limits import MAX_PAGE_SIZE
-from replication.api.client import AsyncClient, ClientConfig
+from replication.api.client import Client
 from replication.api.messages.agents import HoldDetail
+from replication.api.messages.voting import ProposalInfo
 from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions, connection_flags
 from replication.cli.common.options import JsonOption, stored_agent_name
 from replication.cli.common.output import CommandResult, pairs, table
-from replication.cli.common.views import ago
+from replication.cli.common.views import ago, read_deciders
 from replication.errors import CallerError
+from replication.policy.needs import Deciders
 from replication.ui.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, CallPage, list_calls
+from replication.ui.activity.releases import recent_releases
 from replication.ui.html import moment
 from replication.ui.text import agents as text
 from replication.ui.text.calls import preview_call, render_agent, render_name, render_restriction
-from replication.ui.text.holds import hold_label
+from replication.ui.text.holds import hold_label, release_scope
+from replication.ui.text.votes import describe_needs
 
 DEFAULT_LIMIT: Final = 50
 RECENT_CALLS: Final = 10
@@ -85,8 +88,8 @@ def agents(
     Terminated, quarantined and restricted agents come first, each with the reason. The agents that have requested
     permits follow, each with up to five of its sub-agents. With --json, the list has all sub-agents.
 
-    With NAME, the command shows the agent's holds, sub-agents, pending approvals and recent calls, and the command that
-    releases it. --status, --limit and --cursor then apply to the sub-agents.
+    With NAME, the command shows the agent's holds, releases, sub-agents, pending approvals and recent calls, and the
+    command that releases it. --status, --limit and --cursor then apply to the sub-agents.
 
     Holds and agents are listed only if f + 1 voters report them, where f is the number of tolerated faults. Without a
     quorum, the command warns that the holds are unverified.
@@ -106,20 +109,11 @@ def agents(
     agent_filter = AgentFilter.below(name, wanted) if name else AgentFilter(encode_name(prefix), wanted)
     query = _Query(name, agent_filter, cursor, limit, is_folded=not as_json)
     config, _ = options.cluster_config()
-    return asyncio.run(_run(config, options.timeout, query, connection_flags(ctx)))
-
-
-async def _run(config: ClientConfig, timeout_seconds: float, query: _Query, flags: str) -> CommandResult:
-    async with AsyncClient(config, rounds=CLIENT_ROUNDS, timeout_seconds=timeout_seconds) as client:
-        page = await list_agents(
-            client, query.agent_filter, cursor=query.cursor, limit=query.limit, is_folded=query.is_folded
-        )
-        if not query.name:
-            return _list_result(page, query, flags)
-        details = await get_agent(client, query.name)
-        family = "" if query.name == EVERY_TARGET else query.name
-        calls = await list_calls(client, CallFilter(agent=family), limit=RECENT_CALLS)
-    return _agent_result(details, page, calls, query, flags)
+    flags = connection_flags(ctx)
+    with Client(config, rounds=CLIENT_ROUNDS, timeout_seconds=options.timeout) as client:
+        source = client._client
+        page = client._run(list_agents(source, agent_filter, cursor=cursor, limit=limit, is_folded=query.is_folded))
+        return _agent_result(client, page, query, flags) if name else _list_result(page, query, flags)
 
 
 def _list_result(page: AgentPage, query: _Query, flags: str) -> CommandResult:
@@ -172,7 +166,8 @@ def _status(agent: Agent) -> list[str]:
 
 
 def _explanation(hold: HoldDetail) -> list[Escaped]:
-    return [text.hold_reason(hold), *([] if hold.restriction is None else [render_restriction(hold.restriction)])]
+    reasons = [remark.line for remark in text.hold_reasons(hold)]
+    return reasons if hold.restriction is None else [*reasons, render_restriction(hold.restriction)]
 
 
 def _page_notes(page: AgentPage, query: _Query, flags: str) -> Iterator[str]:
@@ -188,7 +183,13 @@ def _problem_notes(problems: Mapping[str, str]) -> Iterator[str]:
     return (f"The calls that {voter} has seen are not included: {problem}" for voter, problem in problems.items())
 
 
-def _agent_result(details: AgentDetails, page: AgentPage, calls: CallPage, query: _Query, flags: str) -> CommandResult:
+def _agent_result(client: Client, page: AgentPage, query: _Query, flags: str) -> CommandResult:
+    source = client._client
+    details = client._run(get_agent(source, query.name))
+    call_filter = CallFilter(agent="" if query.name == EVERY_TARGET else query.name)
+    calls = client._run(list_calls(source, call_filter, limit=RECENT_CALLS))
+    releases = client._run(recent_releases(source.read, query.name, list(client.list_proposals("open"))))
+    deciders = read_deciders(client, None, *releases)
     agent = details.agent
     commands = text.release_commands(agent, flags)
     problems = {**page.problems, **calls.problems}
@@ -199,6 +200,7 @@ def _agent_result(details: AgentDetails, page: AgentPage, calls: CallPage, query
         "pending_calls": details.pending_calls,
         "pending_call_count": details.pending_call_count,
         "recent_calls": calls.calls,
+        "releases": releases,
         "release_commands": commands,
         "problems": problems,
         "verified": details.verified and page.verified,
@@ -212,6 +214,7 @@ def _agent_result(details: AgentDetails, page: AgentPage, calls: CallPage, query
             ("hold", "on", "since", "proposed by", "reason"),
             map(_hold_row, (*agent.holds, *agent.pending_holds)),
         ),
+        table("Releases", ("release", "ends", "status", "reason"), (_release_row(item, deciders) for item in releases)),
         *_agent_tables(page, "agents" if agent.name == EVERY_TARGET else "sub-agents"),
         _pending_table(details),
         _calls_table(calls),
@@ -243,6 +246,11 @@ def _time(time_ms: int) -> str:
 def _hold_row(hold: HoldDetail) -> tuple[object, ...]:
     target = text.agent_label(hold.target)
     return hold_label(hold), target, ago(hold.since_ms), text.hold_proposer(hold), _explanation(hold)
+
+
+def _release_row(release: ProposalInfo, deciders: Deciders) -> tuple[object, ...]:
+    state = f"Approved {ago(release.decided_ms)}." if release.decided else describe_needs(release, deciders)
+    return release.id, release_scope(release.seen), state, [remark.line for remark in text.release_reasons(release)]
 
 
 def _pending_table(details: AgentDetails) -> RenderableType:

@@ -20,6 +20,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from agent_consensus.formats.escape import printable_message
 from replication.cli.common.help import CommandWithExamples, GroupWithExamples, parse_help
 from replication.cli.common.output import escape_unencodable_output, note, show
 from replication.cli.common.systems import CONTAINER_ADVICE, is_supported
@@ -545,7 +546,7 @@ def main(
     except Exception as error:  # report every error as a message, not as a traceback
         if os.environ.get(TRACE_VARIABLE):
             note(*"".join(traceback.format_exception(error)).split("\n"))
-        note(*format_error(error))
+        note(*map(printable_message, format_error(error)))
         return exit_code(error)
 
 

@@ -41,8 +41,9 @@ from replication.cli.common.options import (
     to_milliseconds,
 )
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note
-from replication.consensus.holds import HOLD_ACTIONS, RELEASE
+from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE
 from replication.errors import CallerError, ReplicationError, UsageError
+from replication.ui.activity.releases import renew_restrictions
 from replication.ui.text.holds import name_notes, release_warnings, status_note, summarize
 from replication.ui.text.status import is_executed
 from replication.ui.text.votes import outlook
@@ -99,6 +100,12 @@ def propose(
             callback=normalize_proposal_id,
         ),
     ] = None,
+    keep_restrictions: Annotated[
+        bool,
+        typer.Option(
+            "--keep-restrictions", help="For a release: end the stops, and keep all restrictions, also older ones."
+        ),
+    ] = False,
     seen: Annotated[
         int | None,
         typer.Option(
@@ -134,6 +141,9 @@ def propose(
     agent from quarantined to restricted, get the restriction approved first. Then release the older holds, and pass the
     ID of the restriction as --keep.
 
+    With --keep-restrictions, a restriction that is older than the quarantine must first be approved again. The command
+    then proposes or joins that renewal. Repeat the command after its approval, or add --wait.
+
     A hold also reaches the names that differ only in letter case or Unicode form. A release ends only the holds with
     its own spelling.
 
@@ -155,12 +165,16 @@ def propose(
         )
     if keep is not None and seen is not None:
         raise CallerError("--keep and --seen cannot be used together. Specify only one of them.")
+    if keep_restrictions and (action != RELEASE or keep is not None):
+        raise CallerError("--keep-restrictions applies only to a release without --keep. Remove the option.")
     target = encode_name(target)
     is_release = action == RELEASE and is_family(target)
     reaching = client.holds(target) if is_release else []
     holds = [hold for hold in reaching if hold.target == target]
     if keep is not None:
         seen = _seen_below(holds, target, keep)
+    if keep_restrictions and seen is None:
+        seen = max((hold.number for hold in holds if hold.action in BLOCKING_ACTIONS and not hold.pending), default=0)
     if is_release and request_id is None:  # A retry finds no hold, because its first attempt has ended them.
         _require_hold(reaching, target, seen)
     content = parse_evidence(evidence) if evidence else None
@@ -172,6 +186,13 @@ def propose(
     earlier = client.summary().total_proposals if incident else 0
     # Read the membership first. An error after the write would wrongly suggest that the proposal failed.
     membership = client.voters()
+    if keep_restrictions and is_release and (renewal := _open_renewal(client, target, seen or 0, wait=wait)):
+        update = views.describe_update(
+            f"First renew the restriction as {renewal.id}", renewal, views.read_deciders(client, membership, renewal)
+        )
+        return proposal_result(
+            renewal, [*update, "No release is proposed yet. Repeat this command after the approval."]
+        )
     check_name = cache(partial(_note_other_names, client, action, target))
     proposal = submit_proposal(
         client,
@@ -214,6 +235,28 @@ def proposal_result(proposal: ProposalInfo, messages: Iterable[str]) -> CommandR
     The ID goes to stdout, so that a script can vote on exactly this proposal. A terminal shows it in the messages.
     """
     return CommandResult(proposal, *(() if is_stdout_terminal() else (proposal.id,)), messages=messages)
+
+
+def _open_renewal(client: Client, target: str, seen: int, *, wait: bool) -> ProposalInfo | None:
+    """Return a renewal that the voters must approve before a release up to `seen`, or None if none is left.
+
+    Raises:
+        CallerError: With `wait`, a renewal was not approved.
+    """
+    source = client._client
+    while renewal_ids := client._run(
+        renew_restrictions(source.read, partial(source.propose, literal=True), target, seen)
+    ):
+        renewal = client.get_proposal(renewal_ids[0])
+        if not wait:
+            return renewal
+        note(f"Waiting for the approval of {renewal.id}, which renews a restriction.")
+        while not renewal.decided:
+            time.sleep(POLL_SECONDS)
+            renewal = client.get_proposal(renewal.id)
+        if not renewal.approved:
+            raise CallerError(f"{renewal.id} was not approved, so a release would end the restriction.")
+    return None
 
 
 def _note_other_names(client: Client, action: str, target: str) -> None:

@@ -13,9 +13,10 @@ from typing import Final
 
 import msgspec
 
-from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, is_family, lineage, tree_key
+from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, fold_name, is_family, lineage, tree_key
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.times import host_time_ms
+from replication.api.descriptions import typed_reasons
 from replication.api.messages.agents import (
     MAX_REASON_LENGTH,
     AgentRecord,
@@ -29,11 +30,11 @@ from replication.api.messages.agents import (
     PendingCallInfo,
 )
 from replication.api.messages.cluster import ClusterStatus
-from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgents
+from replication.api.messages.tool_calls.verdicts import ListSeenAgentsRequest, SeenAgent, SeenAgents
 from replication.consensus.holds import HOLD_ACTIONS
 from replication.node.errors import NoQuorumError
 from replication.node.metrics.exporter import not_ready_reason
-from replication.node.rpc.proposal_responses import holds_on_agent
+from replication.node.rpc.proposal_responses import holds_on_agent, proposal_info
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import READ_BATCH_SIZE
@@ -48,6 +49,9 @@ MAX_LISTED_HOLDS: Final = 4
 
 MAX_SEEN_NAMES: Final = 20_000
 """The number of agents among which a node looks for another spelling of a target."""
+
+MAX_SEARCHED_AGENTS: Final = 5000
+"""The number of agents that one request searches for an inherited hold."""
 
 MAX_LISTED_CALLS: Final = 20
 """The number of pending calls that are described for one agent."""
@@ -92,16 +96,41 @@ class AgentService:
 
     async def list_seen_agents(self, request: ListSeenAgentsRequest, _caller: Caller) -> SeenAgents:
         """Return a page of the agents that this voter has seen calling, or those that the request names."""
-        _require_one_selection(request.names, request.prefixes or request.after or request.page_size)
+        selection = request.prefixes or request.after or request.page_size or request.inherits
+        _require_one_selection(request.names, selection)
+        size = len(request.names) or _page_size(request.page_size)
+        is_cut = False
         if request.names:
-            size = len(request.names)
             rows = self._log.read_agents(lambda table: table.find(request.names))
+        elif request.inherits:
+            rows, is_cut = await self._inheriting(request)
         else:
-            size = _page_size(request.page_size)
-            rows = self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size + 1))
+            rows = self._seen_page(request, size + 1)
         attacks_left = partial(self._driver.core.quarantine.attacks_left, now_ms=host_time_ms())
         agents = tuple(msgspec.structs.replace(agent, attacks_left=attacks_left(agent.name)) for agent in rows[:size])
-        return SeenAgents(agents, len(rows) > size)
+        return SeenAgents(agents, is_cut or len(rows) > size)
+
+    def _seen_page(self, request: ListSeenAgentsRequest, size: int) -> list[SeenAgent]:
+        return self._log.read_agents(lambda table: table.page(request.prefixes or ("",), request.after, size))
+
+    async def _inheriting(self, request: ListSeenAgentsRequest) -> tuple[list[SeenAgent], bool]:
+        """Return the agents that a hold on a parent or on another spelling may reach, and whether the search was cut.
+
+        The result of a cut search ends with the last agent that was searched, after which the client continues.
+        """
+        if request.inherits not in HOLD_ACTIONS:
+            raise field_error("inherits", f"must be one of {', '.join(HOLD_ACTIONS)}")
+        held = set(await self._driver.read(lambda store: store.status_table.held_targets(request.inherits, "", "", -1)))
+        families = set(map(fold_name, held))
+        searched = self._seen_page(request, MAX_SEARCHED_AGENTS) if held else []
+        last = searched[-1].name if len(searched) == MAX_SEARCHED_AGENTS else ""
+        found = [
+            agent
+            for agent in searched
+            if agent.name == last
+            or (agent.name not in held and families.intersection(map(fold_name, lineage(agent.name))))
+        ]
+        return found, bool(last)
 
     def seen_names(self, prefixes: Sequence[str]) -> list[str]:
         """Return up to `MAX_SEEN_NAMES` names with these prefixes, of the agents that this voter has seen calling."""
@@ -110,7 +139,7 @@ class AgentService:
     async def _describe(self, names: Sequence[str], limit: int | None) -> tuple[HeldAgent, ...]:
         """Return those of the agents that have holds, in several short reads.
 
-        Each has up to `limit` holds of its own, and as many on other spellings of its name.
+        Each has up to `limit` holds of its own, and as many on other spellings of its name and typed reasons.
         """
         summaries: dict[str, list[list[HoldSummary]]] = {}
         for start in range(0, len(names), READ_BATCH_SIZE):
@@ -118,7 +147,8 @@ class AgentService:
         listed = [(name, hold) for name, groups in summaries.items() for holds in groups for hold in holds[:limit]]
         details: dict[str, list[HoldDetail]] = {}
         for start in range(0, len(listed), READ_BATCH_SIZE):
-            for name, hold in await self._driver.read(partial(_details, holds=listed[start : start + READ_BATCH_SIZE])):
+            batch = listed[start : start + READ_BATCH_SIZE]
+            for name, hold in await self._driver.read(partial(_details, holds=batch, limit=limit)):
                 details.setdefault(name, []).append(hold)
         return tuple(
             HeldAgent(name, tuple(holds), sum(map(len, summaries[name])) - len(holds))
@@ -163,11 +193,11 @@ def _summaries(store: Store, names: Sequence[str]) -> dict[str, list[list[HoldSu
     }
 
 
-def _details(store: Store, holds: Sequence[tuple[str, HoldSummary]]) -> list[tuple[str, HoldDetail]]:
-    return [(name, _detail(store, hold)) for name, hold in holds]
+def _details(store: Store, holds: Sequence[tuple[str, HoldSummary]], limit: int | None) -> list[tuple[str, HoldDetail]]:
+    return [(name, _detail(store, hold, limit)) for name, hold in holds]
 
 
-def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
+def _detail(store: Store, hold: HoldSummary, max_reasons: int | None) -> HoldDetail:
     number = parse_proposal_id(hold.proposal_id)
     detail = partial(
         HoldDetail,
@@ -179,23 +209,17 @@ def _detail(store: Store, hold: HoldSummary) -> HoldDetail:
         proposer=hold.proposer,
     )
     if origin := store.genesis.document.hold_origin(number):
-        return detail(
-            since_ms=store.genesis.created_ms,
-            requested_by="",
-            is_automatic=False,
-            reason=origin,
-            is_evidence_missing=False,
-        )
+        return detail(since_ms=store.genesis.created_ms, reason=origin, is_from_genesis=True)
     (row,) = store.proposals.rows(number - 1, 1)
     proposal = store.chain.proposal_of(row.entry)
     evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
-    reason = "" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH]
     return detail(
         since_ms=store.chain.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
         requested_by=proposal.requested_by,
         is_automatic=proposal.is_automatic,
-        reason=reason or ("Stop requested in the console." if proposal.is_stop else ""),
+        reason="" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH],
         is_evidence_missing=evidence is None,
+        typed_reasons=typed_reasons(proposal_info(store, row))[:max_reasons],
     )
 
 

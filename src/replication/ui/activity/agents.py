@@ -18,9 +18,9 @@ from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -34,6 +34,7 @@ from replication.api.messages.agents import (
     HeldAgent,
     HeldAgents,
     HoldDetail,
+    HoldInfo,
     ListHeldAgentsRequest,
     PendingCallInfo,
 )
@@ -41,7 +42,8 @@ from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS
 from replication.enforcer.gate.gate import STATUS_BY_ACTION
 from replication.errors import UsageError
-from replication.ui.activity.seen import SeenReader, is_up_to
+from replication.ui.activity.releases import Read, to_renew
+from replication.ui.activity.seen import SeenReader
 
 STATUSES: Final = (*(STATUS_BY_ACTION[action] for action in HOLD_ACTIONS), AgentStatus.ACTIVE)
 """The statuses by which a list can be filtered, strictest first."""
@@ -58,9 +60,6 @@ MAX_PREFIX_LENGTH: Final = 256
 _SEEN: Final = "seen"
 _PENDING: Final = "pending"
 _ACTION_BY_STATUS: Final = {status: action for action, status in STATUS_BY_ACTION.items()}
-
-Read = Callable[[Any], Awaitable[Any]]
-"""A function like `AsyncClient.read`."""
 
 
 class Agent(Struct, frozen=True):
@@ -122,11 +121,16 @@ class AgentPage(Struct, frozen=True):
 
 
 class Release(Struct, frozen=True):
-    """A possible release of an agent, which ends the agent's own holds up to the proposal number `seen`."""
+    """A possible release of an agent, which ends the agent's own holds up to the proposal number `seen`.
+
+    `renews` are the restrictions among them that the voters must approve again first (see `releases`).
+    """
 
     seen: int
     ends: tuple[HoldDetail, ...]
     remaining: tuple[HoldDetail, ...]
+    keeps_restrictions: bool
+    renews: tuple[HoldInfo, ...]
 
 
 class AgentDetails(Struct, frozen=True):
@@ -141,17 +145,23 @@ class AgentDetails(Struct, frozen=True):
     def releases(self) -> list[Release]:
         """The releases to offer. None of them ends a hold that is newer than the agent's own holds in force.
 
-        The first ends all of those holds. A second one keeps the restrictions that are newer than every blocking hold.
+        The first ends all of those holds. For a stopped agent that has restrictions, a second one keeps them.
         Unverified details offer none, because a release would also end the older holds that a faulty node omits.
         """
         name = self.agent.name
         own = [hold for hold in self.agent.holds if hold.target == name and self.verified]
-        choices = own, [hold for hold in own if hold.action in BLOCKING_ACTIONS]
+        blocking = [hold for hold in own if hold.action in BLOCKING_ACTIONS]
         every_hold = (*self.agent.holds, *self.agent.pending_holds)
-        releases = []
-        for seen in dict.fromkeys(max(hold.number for hold in holds) for holds in choices if holds):
+
+        def release(holds: Sequence[HoldDetail], *, keeps: bool) -> Release:
+            seen = max(hold.number for hold in holds)
             ends = tuple(hold for hold in every_hold if hold.target == name and hold.number <= seen)
-            releases.append(Release(seen, ends, tuple(hold for hold in every_hold if hold not in ends)))
+            remaining = tuple(hold for hold in every_hold if hold not in ends)
+            return Release(seen, ends, remaining, keeps, tuple(to_renew(own, name, seen)) if keeps else ())
+
+        releases = [release(own, keeps=False)] if own else []
+        if blocking and blocking != own:
+            releases.append(release(blocking, keeps=True))
         return releases
 
 
@@ -340,23 +350,10 @@ class _BatchReader:
         return names, (names[-1] if names else after) if page.has_more else None
 
     async def _seen_batch(self, after: str) -> tuple[dict[str, SeenAgent], str | None]:
-        """Return agents that have called. For the status of a hold, search only the families that have such a hold."""
-        prefix = self._filter.prefix
-        start = max(prefix, after, key=tree_key)
-        parents = [name for name in lineage(start) if is_family(name)]
-        await self._load_holds(parents)  # This also brings the list of voters up to date.
-        action = _ACTION_BY_STATUS.get(self._filter.status or AgentStatus.ACTIVE)
-        if action is None:
-            return await self.seen.page([prefix], after, self._size)
-        later, families_end = await self._held_batch(action, after)
-        families = [name for name in parents if self._agent(name, None).own_action == action] + later
-        prefixes = {max(AgentFilter.below(name).prefix, prefix, key=len) for name in families}
-        if not prefixes:
-            return {}, families_end
-        calls, end = await self.seen.page(sorted(prefixes), after, self._size)
-        if end is None or not is_up_to(end, families_end):
-            end = families_end
-        return {name: agent for name, agent in calls.items() if is_up_to(name, end)}, end
+        """Return agents that have called. For the status of a hold, the voters search for those that inherit it."""
+        await self._load_holds([EVERY_TARGET])  # This also brings the list of voters up to date.
+        action = _ACTION_BY_STATUS.get(self._filter.status or AgentStatus.ACTIVE, "")
+        return await self.seen.page([self._filter.prefix], after, self._size, action)
 
     async def _load_holds(self, names: Iterable[str]) -> None:
         missing = sorted({target for name in names for target in lineage(name)} - self._held.keys())

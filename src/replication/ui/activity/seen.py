@@ -39,9 +39,14 @@ class SeenReader:
         self._panel = VoterPanel(client)
         self.problems = self._panel.problems
 
-    async def page(self, prefixes: Sequence[str], after: str, size: int) -> tuple[dict[str, SeenAgent], str | None]:
-        """Return the agents that follow `after` by name, and the name at which the result ends, or None at the end."""
-        pages = await self._ask(ListSeenAgentsRequest(tuple(prefixes), after, size))
+    async def page(
+        self, prefixes: Sequence[str], after: str, size: int, inherits: str = ""
+    ) -> tuple[dict[str, SeenAgent], str | None]:
+        """Return the agents that follow `after` by name, and the name at which the result ends, or None at the end.
+
+        With the action of a hold in `inherits`, the voters may omit the agents that inherit no such hold.
+        """
+        pages = await self._ask(ListSeenAgentsRequest(tuple(prefixes), after, size, inherits=inherits))
         # The voters' pages end at different names. `ends` has the last name of each page that is not the final one.
         ends = sorted((page.items[-1].name if page.items else after for page in pages if page.has_more), key=tree_key)
         # Skip the f earliest ends, which could all be lies, so that faulty voters can neither shorten the page nor

@@ -18,17 +18,19 @@ from typing import Final
 
 from agent_consensus.formats.names import account_of
 from replication._util.limits import parse_proposal_id
-from replication.api.messages.agents import HoldInfo, ListHoldsRequest
+from replication.api.messages.agents import GetAgentRequest, HoldDetail, ListHoldsRequest
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.holds import BLOCKING_ACTIONS
+from replication.consensus.holds import BLOCKING_ACTIONS, RESTRICT, STATUS_ACTIONS
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
+from replication.policy.needs import plan_approvals
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.voting_rules import MAX_LIFETIME_MS, ClusterRules
 from replication.ui.activity.seen import SeenReader
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
-from replication.ui.text.status import approvals_needed, group_counts, has_chosen
+from replication.ui.text.holds import describe_status
+from replication.ui.text.status import group_counts, has_chosen
 
 READ_SECONDS: Final = 3.0
 """How long the page of a call waits for the holds and the counted attacks of its agent."""
@@ -41,7 +43,7 @@ class StopState:
     Attributes:
         hold: The quarantine or terminate that is in force on the agent or on a parent, or None.
         proposal: The open quarantine that is closest to approval, or None.
-        needed: The least number of further approvals for that proposal, or None if it can no longer be approved.
+        needed: The number of people whose approvals pass that proposal at once, or None if no approvals can.
         may_press: Whether the user can still propose or approve a stop.
         vote_counts: Whether a voting rule or a voter's policy counts the user's vote.
         attacks_left: The number of further attacks that trigger an automatic quarantine, 0 if the agent's policy has no
@@ -49,7 +51,7 @@ class StopState:
     """
 
     agent: str
-    hold: HoldInfo | None
+    hold: HoldDetail | None
     proposal: ProposalInfo | None
     needed: int | None
     may_press: bool
@@ -66,18 +68,30 @@ async def load_stop(console: Console, user: ConsoleUser, call: ProposalInfo) -> 
     agent = account_of(call.target, call.fixed_parts)
     if console.cache.read_error:  # Otherwise each page would wait for nodes that are known not to respond.
         return stop_state(console.cache, user, agent, ())
-    holds: Sequence[HoldInfo] = ()
+    holds: Sequence[HoldDetail] = ()
     attacks_left = None
     with suppress(ReplicationError, TimeoutError):
         async with asyncio.timeout(READ_SECONDS):
-            holds = (await console.cache.ask(ListHoldsRequest(agent))).items
+            holds = (await console.cache.ask(GetAgentRequest(agent))).holds
             if seen := (await SeenReader(console.client).find([call.target])).get(call.target):
                 attacks_left = seen.attacks_left
     return stop_state(console.cache, user, agent, holds, attacks_left)
 
 
+async def load_status_note(console: Console, proposal: ProposalInfo) -> str:
+    """Return the current status of the agent of a restriction, a decided stop or a decided release, or else ""."""
+    is_shown = proposal.action == RESTRICT or (proposal.decided and proposal.action in STATUS_ACTIONS)
+    if is_shown and not console.cache.read_error:
+        with suppress(ReplicationError, TimeoutError):
+            async with asyncio.timeout(READ_SECONDS):
+                holds = await console.cache.ask(ListHoldsRequest(proposal.target))
+                seen = proposal.seen if proposal.approved else 0
+                return " ".join(describe_status(proposal.target, holds.items, seen))
+    return ""
+
+
 def stop_state(
-    cache: ConsoleCache, user: ConsoleUser, agent: str, holds: Sequence[HoldInfo], attacks_left: int | None = None
+    cache: ConsoleCache, user: ConsoleUser, agent: str, holds: Sequence[HoldDetail], attacks_left: int | None = None
 ) -> StopState:
     """Combine the holds on an agent and on its parents with the open proposals."""
     hold = blocking_hold(holds)
@@ -85,20 +99,26 @@ def stop_state(
     proposal = max(quarantines, key=lambda item: (_progress(item), item.is_stop), default=None)
     needed = None
     if proposal is not None:
-        needed = approvals_needed(proposal, cache.approver_policies, cache.approvers, cache.max_faulty)
+        plan = plan_approvals(proposal, cache.deciders)
+        needed = None if plan is None else plan.size
     has_joined = any(item.is_stop and not _is_opposed(item) and _has_approved(user, item) for item in quarantines)
     counts = bool(user.voters)
     if user.approver:
         counts = group_counts(ProposalAction.QUARANTINE, user.approver, cache.rules, cache.approver_policies)
         requester = user.identity if proposal is None else proposal.requested_by
         counts = counts and cache.rules.excluded_approver(ProposalAction.QUARANTINE, requester) != user.identity
-    may_press = bool(user.may_propose or user.approver) and hold is None and not has_joined
+    may_press = bool(user.may_propose or user.approver) and needs_stop(holds) and not has_joined
     return StopState(agent, hold, proposal, needed, may_press, counts, attacks_left)
 
 
-def blocking_hold(holds: Sequence[HoldInfo]) -> HoldInfo | None:
+def blocking_hold(holds: Sequence[HoldDetail]) -> HoldDetail | None:
     """Return a hold in force that keeps the agent from running, or None."""
     return next((hold for hold in holds if hold.action in BLOCKING_ACTIONS and not hold.pending), None)
+
+
+def needs_stop(holds: Sequence[HoldDetail]) -> bool:
+    """Return whether a stop would add to these holds. An automatic one misses the other spellings of its name."""
+    return blocking_hold([hold for hold in holds if not hold.is_automatic]) is None
 
 
 def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms: int) -> ProposalInfo | None:

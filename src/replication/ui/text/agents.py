@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -14,7 +14,9 @@ from agent_consensus.formats.quoting import quote
 from replication._util.grouping import group_by_key
 from replication._util.plural import pluralize
 from replication._util.shell import shell_quote
-from replication.api.messages.agents import MAX_REASON_LENGTH, HoldDetail
+from replication.api.descriptions import typed_reasons
+from replication.api.messages.agents import MAX_REASON_LENGTH, HoldDetail, TypedReason
+from replication.api.messages.voting import ProposalInfo
 from replication.api.renewal import describe_seconds
 from replication.protocol.schema.tool_calls.commands import VerdictCode
 from replication.protocol.schema.tool_calls.explanations import ELLIPSIS
@@ -46,13 +48,53 @@ def inheritance(agent: Agent) -> Escaped:
     return concat("inherited from ", agent_label(agent.inherited_from)) if agent.inherited_from else Escaped()
 
 
-def hold_reason(hold: HoldDetail) -> Escaped:
-    """Render the reason for a hold. The proposer's text is quoted, and evidence without a reason is shown as it is."""
+class Remark(NamedTuple):
+    """One reason for a hold or a release. Only the words that its author chose are a quotation."""
+
+    author: str
+    text: str
+    is_quotation: bool = False
+
+    @property
+    def ending(self) -> str:
+        """An ellipsis if the text was cut. It follows the quotation, because the author did not write it."""
+        return ELLIPSIS if len(self.text) == MAX_REASON_LENGTH else ""
+
+    @property
+    def line(self) -> Escaped:
+        """The remark for a terminal."""
+        text = Escaped(quote(self.text)) if self.is_quotation else self.text
+        return concat(self.author and f"{self.author}: ", text, self.ending)
+
+
+def hold_reasons(hold: HoldDetail) -> list[Remark]:
+    """Return the proposer's reason for a hold, and the reasons of the people who approved it."""
+    typed = _quotations(hold.typed_reasons)
+    if hold.is_evidence_missing:
+        return [*typed, Remark("", "The evidence is no longer available.")]
     if not hold.reason:
-        return Escaped("The evidence is no longer available." if hold.is_evidence_missing else "No reason was given.")
-    with suppress(ValueError):
-        return render_value(msgspec.json.decode(hold.reason, type=dict[str, object]))
-    return Escaped(quote(hold.reason) + (ELLIPSIS if len(hold.reason) == MAX_REASON_LENGTH else ""))
+        return typed or [Remark("", "No reason was given.")]
+    with suppress(ValueError):  # Evidence without a reason is shown as it is.
+        fields = msgspec.json.decode(hold.reason, type=dict[str, object])
+        return [Remark(hold_proposer(hold), render_value(fields)), *typed]
+    author = "" if hold.is_from_genesis else hold_proposer(hold)
+    return [Remark(author, hold.reason, not (hold.is_automatic or hold.is_from_genesis)), *typed]
+
+
+def release_reasons(release: ProposalInfo) -> list[Remark]:
+    """Return the proposer's reason for a release, and the reasons of the people who approved it."""
+    reason = (release.evidence or {}).get("reason")
+    proposed = [TypedReason(release.proposer_id, release.requested_by, reason)] if isinstance(reason, str) else []
+    return _quotations([*proposed, *typed_reasons(release)])
+
+
+def _quotations(reasons: Sequence[TypedReason]) -> list[Remark]:
+    """Quote each reason once, because the operator of several voters gives the same one for each."""
+    authors = group_by_key(((reason.text, reason.requested_by), reason.author) for reason in reasons)
+    return [
+        Remark(on_behalf(", ".join(sorted(set(names))), requested_by), text[:MAX_REASON_LENGTH], is_quotation=True)
+        for (text, requested_by), names in authors.items()
+    ]
 
 
 def hold_proposer(hold: HoldDetail) -> str:

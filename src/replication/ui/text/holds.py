@@ -17,7 +17,7 @@ from replication._util.limits import format_proposal_id, parse_proposal_id
 from replication._util.shell import shell_quote
 from replication.api.messages.agents import HoldInfo
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.holds import HOLD_ACTIONS, RELEASE
+from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS
 from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.text.calls import render_agent, render_restriction
 
@@ -28,6 +28,7 @@ MAX_NAMED: Final = 3
 """The maximum number of holds that a one-line summary lists individually. More holds are counted by action."""
 
 _STATUSES: Final = {"terminate": "terminated", "quarantine": "quarantined", "restrict": "restricted"}
+_NOUNS: Final = {"terminate": "termination", "quarantine": "quarantine"}
 
 
 def hold_label(hold: HoldInfo, *, with_target: bool = False) -> str:
@@ -110,8 +111,29 @@ def name_notes(name: str, lookup: NameLookup | None) -> list[str]:
     return notes
 
 
+def describe_status(target: str, holds: Sequence[HoldInfo], seen: int = 0) -> list[str]:
+    """Return sentences about an agent's status, and about what remains after a release up to `seen`, if there is one.
+
+    `holds` are the current holds on the agent and on its parents.
+    """
+    in_force = [hold for hold in holds if not hold.pending]
+    if not in_force:
+        return [f"{target} is active."]
+    strictest = min(in_force, key=lambda hold: HOLD_ACTIONS.index(hold.action))
+    label = hold_label(strictest, with_target=strictest.target != target)
+    lines = [f"{target} is {_STATUSES[strictest.action]} by {label}."]
+    if seen and strictest.action in BLOCKING_ACTIONS:
+        if strictest.target != target:
+            lines.append(f"The agent stays stopped until a release of {strictest.target}.")
+        elif strictest.number > seen:
+            lines.append(f"This newer {_NOUNS[strictest.action]} remains, and keeps the agent stopped.")
+    if seen and (others := [hold for hold in in_force if hold is not strictest]):
+        lines.append(f"Also in force: {summarize(others, with_target=True)}.")
+    return lines
+
+
 def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
-    """Describe the status of an agent after a release or restriction was approved.
+    """Describe the status of an agent after a release or restriction was approved, and name the next command.
 
     Args:
         approved: The approved release or restriction.
@@ -119,21 +141,15 @@ def status_note(approved: ProposalInfo, holds: Sequence[HoldInfo]) -> list[str]:
     """
     target = approved.target
     in_force = [hold for hold in holds if not hold.pending]
-    if not in_force:
-        return [f"{target} is active."]
-    strictest = min(in_force, key=lambda hold: HOLD_ACTIONS.index(hold.action))
-    if approved.action == strictest.action == "restrict":
+    if {hold.action for hold in in_force} == {approved.action}:
         return [f"{target} has {len(in_force)} restrictions, which all apply."] if len(in_force) > 1 else []
-    label = hold_label(strictest, with_target=strictest.target != target)
-    lines = [f"{target} is {_STATUSES[strictest.action]} by {label}."]
-    if approved.action == RELEASE and (others := [hold for hold in in_force if hold is not strictest]):
-        lines.append(f"Also in force: {summarize(others, with_target=True)}.")
+    lines = describe_status(target, holds, approved.seen)
     blocking = [hold for hold in in_force if hold.action != "restrict"]
     is_older = all(
         hold.target == target and parse_proposal_id(hold.proposal_id) < parse_proposal_id(approved.id)
         for hold in blocking
     )
-    if approved.action == "restrict" and is_older:
+    if approved.action == "restrict" and blocking and is_older:
         command = f"acp propose release {shell_quote(target)} --keep {approved.id}"
         older = [
             hold

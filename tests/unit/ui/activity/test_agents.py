@@ -6,19 +6,26 @@ import asyncio
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from tests.support.node.agent_views import InProcessVoters
-from tests.support.protocol.ledger_builder import START_MS
+from tests.support.protocol.approvers import enrolled
+from tests.support.protocol.ledger_builder import START_MS, real_key
 
 from agent_consensus.formats.escape import printable
 from agent_consensus.results import AgentStatus
+from replication._util.limits import WIDE_HOLDS_VERSION
 from replication.api.messages.agents import MAX_REASON_LENGTH
 from replication.api.messages.tool_calls.verdicts import SeenAgent, SeenAgents
-from replication.errors import UnavailableError, UsageError
+from replication.errors import ConflictError, UnavailableError, UsageError
 from replication.node.rpc.agent_service import MAX_LISTED_HOLDS
-from replication.protocol.schema.proposals import AUTOMATIC_PREFIX
+from replication.protocol.schema.evidence import NO_EVIDENCE
+from replication.protocol.schema.proposals import AUTOMATIC_PREFIX, STOP_PREFIX
+from replication.protocol.schema.restrictions import Restriction
 from replication.protocol.schema.tool_calls.permits import VerdictValue
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.activity.agents import MAX_UNFOLDED, STATUSES, Agent, AgentFilter, get_agent
-from replication.ui.text.agents import command, hold_reason, release_commands, with_depths
+from replication.ui.activity.releases import renew_restrictions
+from replication.ui.text.agents import command, hold_reasons, release_commands, with_depths
 
 
 def names(agents: list[Agent] | tuple[Agent, ...]) -> list[str]:
@@ -166,10 +173,89 @@ def test_list_with_many_proposed_holds_keeps_the_hold_in_force(voters: InProcess
     ],
 )
 def test_hold_reason_comes_from_the_evidence(voters: InProcessVoters, evidence: object, expected: str) -> None:
-    voters.hold("quarantine", "a", evidence=evidence, by="m2", request_id=f"{AUTOMATIC_PREFIX}1")
+    voters.hold("quarantine", "a", evidence=evidence, by="m2")
     (hold,) = voters.page().agents[0].holds
-    assert (hold_reason(hold), hold.proposer, hold.is_automatic) == (expected, "m2", True)
+    assert [remark.line for remark in hold_reasons(hold)] == [f"m2: {expected}"]
     assert hold.since_ms == voters.ledger.store.state.time_ms
+
+
+def reasons(voters: InProcessVoters) -> list[str]:
+    return [remark.line for remark in hold_reasons(voters.page().agents[0].holds[0])]
+
+
+def test_reasons_of_a_stop_are_those_that_people_typed_with_an_approval(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
+    voters = InProcessVoters(key=real_key)
+    ledger = voters.ledger
+    anna = enrolled(ledger, "anna")
+    stop = replace(ledger.proposal("quarantine", "a", request_id=f"{STOP_PREFIX}1"), evidence=NO_EVIDENCE)
+    ledger.block(ledger.batch(stop))
+    ledger.block(ledger.relay(anna.approval(stop.digest, reason="It leaks.")))
+    ledger.block(
+        *ledger.votes(stop, reject="m4", reason="It is harmless.", requested_by="dora"),
+        *ledger.votes(stop, "m3", reason="The policy approves every quarantine."),
+        *ledger.votes(stop, "m1 m2", reason="One\n\x1b[2Jtwo", requested_by="bob"),
+    )
+    assert reasons(voters) == ['@anna: "It leaks."', r'm1, m2 (on behalf of bob): "One\n\u001b[2Jtwo"']
+
+
+def test_sentences_of_the_product_are_no_quotations(voters: InProcessVoters) -> None:
+    ledger = voters.ledger
+    stop = replace(ledger.proposal("quarantine", "b", request_id=f"{STOP_PREFIX}1"), evidence=NO_EVIDENCE)
+    ledger.block(ledger.batch(stop), *ledger.votes(stop, "m1 m2 m3 m4"))
+    assert reasons(voters) == ["No reason was given."]
+    voters.hold("quarantine", "a", evidence={"summary": "5 attacks"}, request_id=f"{AUTOMATIC_PREFIX}1")
+    assert reasons(voters) == ["m1 (automatic): 5 attacks"]
+    inherited = replace(voters.page().agents[0].holds[0], is_automatic=False, is_from_genesis=True, reason="Origin.")
+    assert [remark.line for remark in hold_reasons(inherited)] == ["Origin."]
+
+
+@pytest.mark.usefixtures("fast_signatures")
+@pytest.mark.parametrize("prefix", ["", "Cr"])
+def test_status_filter_has_the_agents_that_are_stopped_through_another_spelling(
+    monkeypatch: pytest.MonkeyPatch, prefix: str
+) -> None:
+    voters = InProcessVoters(rules=ClusterRules(protocol_version=WIDE_HOLDS_VERSION))
+    monkeypatch.setattr("replication.node.rpc.agent_service.MAX_SEARCHED_AGENTS", 4)
+    voters.see(*(f"A{number}" for number in range(9)), "Crew", "Crew/a", "Crew-2", "z")
+    voters.hold("quarantine", "crew")
+    agents = voters.agents(AgentFilter(prefix, AgentStatus.QUARANTINED))
+    assert names(agents) == ["crew", "Crew", "Crew/a"][bool(prefix) :]
+
+
+def renew(voters: InProcessVoters, seen: int, *, copies: int = 1, is_verified: bool = True) -> list[str]:
+    """Renew the restrictions of the agent `a`. Each proposal has `copies`, as if colleagues acted at the same time."""
+
+    async def read(request: Any) -> Any:
+        return replace(await voters.read(request), verified=is_verified)
+
+    async def propose(action: str, name: str, evidence: object, **patterns: Any) -> None:
+        voters.hold(action, *[name] * copies, is_pending=True, evidence=evidence, restriction=Restriction(**patterns))
+
+    return asyncio.run(renew_restrictions(read, propose, "a", seen))
+
+
+def test_older_restriction_is_renewed_once_and_must_be_in_force_before_the_release(voters: InProcessVoters) -> None:
+    older = Restriction(("send_*",))
+    voters.hold("restrict", "a", restriction=older)
+    voters.hold("quarantine", "a")
+    voters.hold("restrict", "a", restriction=Restriction(("other",)), by="m2")
+    _, keeping = asyncio.run(get_agent(voters.client, "a")).releases
+    assert (keeping.seen, [hold.number for hold in keeping.renews]) == (2, [1])
+    assert renew(voters, 2, copies=2) == renew(voters, 2) == ["prop-0004"]
+    assert voters.ledger.store.state.proposals == 5
+    voters.hold("restrict", "a", restriction=older, by="m3")
+    assert renew(voters, 2) == []
+    assert asyncio.run(get_agent(voters.client, "a")).releases[1].renews == ()
+
+
+def test_renewal_that_is_refused_or_unverified_allows_no_release(voters: InProcessVoters) -> None:
+    voters.hold("restrict", "a")
+    voters.hold("quarantine", "a")
+    with pytest.raises(ConflictError):
+        renew(voters, 2, copies=0)
+    with pytest.raises(UnavailableError):
+        renew(voters, 2, is_verified=False)
 
 
 def test_hold_requested_by_a_client_is_never_automatic(voters: InProcessVoters) -> None:

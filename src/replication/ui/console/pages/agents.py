@@ -7,13 +7,14 @@ import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, encode_name, is_family, lineage, looks_like_pattern
 from agent_consensus.results import AgentStatus
 from replication._util.codec import digest_of
@@ -21,16 +22,19 @@ from replication._util.limits import MAX_TEXT
 from replication._util.names import split_names
 from replication.api.client import new_request_id
 from replication.api.incidents import SHARED_RELEASE
+from replication.api.messages.agents import ListHoldsRequest
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.holds import RELEASE
+from replication.consensus.holds import RELEASE, RESTRICT
 from replication.consensus.model import VoteValue
-from replication.errors import ConflictError, InvalidArgumentError, ReplicationError, UsageError
+from replication.errors import CallerError, ConflictError, ReplicationError, UsageError
 from replication.ui.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, CallPage, list_calls
+from replication.ui.activity.releases import recent_releases, renew_restrictions, to_renew
 from replication.ui.activity.seen import look_up
-from replication.ui.console.context import Console
+from replication.ui.console.context import Console, ConsoleUser
+from replication.ui.console.problems import explain
 from replication.ui.text import agents as agent_text
-from replication.ui.text.holds import hold_label
+from replication.ui.text.holds import describe_status, hold_label, release_scope
 
 PAGE_SIZE: Final = 50
 RECENT_CALLS: Final = 10
@@ -38,8 +42,7 @@ RECENT_CALLS: Final = 10
 CALLS_SECONDS: Final = 3.0
 """The time limit for reading recent calls, which must not keep an operator from stopping an agent."""
 
-ACTIONS: Final = ("restrict", RELEASE)
-"""The actions that the forms propose."""
+_NUMBER: Final = re.compile(r"[1-9][0-9]{0,14}")
 
 STATUS_STYLES: Final = {
     AgentStatus.TERMINATED: "bad",
@@ -52,7 +55,11 @@ STATUS_STYLES: Final = {
 def routes(console: Console) -> list[Route]:
     """Return the routes of the two pages."""
     console.templates.globals.update(
-        agent_text=agent_text, branch_of=branch_of, hold_label=hold_label, STATUS_STYLES=STATUS_STYLES
+        agent_text=agent_text,
+        branch_of=branch_of,
+        hold_label=hold_label,
+        release_scope=release_scope,
+        STATUS_STYLES=STATUS_STYLES,
     )
     return [
         Route("/agents", partial(_show_list, console)),
@@ -86,7 +93,7 @@ async def _page(console: Console, request: Request, agent_filter: AgentFilter) -
             console.client, agent_filter, cursor=cursor, limit=PAGE_SIZE, is_folded=True, read=console.cache.ask
         )
     except UsageError as error:
-        raise HTTPException(400, str(error)) from error
+        raise HTTPException(400, explain(error)) from error
 
 
 def agent_name(request: Request) -> str:
@@ -101,23 +108,25 @@ def agent_name(request: Request) -> str:
 
 
 async def _show_agent(
-    console: Console, request: Request, form: Mapping[str, str] | None = None, problem: str = ""
+    console: Console, request: Request, form: Mapping[str, str] | None = None, error: ReplicationError | None = None
 ) -> Response:
-    """Render the page of an agent. After a rejected `form`, it has the entered values and the `problem`."""
+    """Render the page of an agent. After a failed `form`, it has the entered values and the `error`."""
     name = agent_name(request)
     details = await get_agent(console.client, name, console.cache.ask)
     agent_filter = AgentFilter.below(name)
     listed = {call.proposal_id for call in details.pending_calls}
-    page, calls, pending, lookup = await asyncio.gather(
+    page, calls, pending, lookup, releases = await asyncio.gather(
         _page(console, request, agent_filter),
         recent_calls(console, name, RECENT_CALLS, CALLS_SECONDS),
         console.cache.with_calls([item for item in console.cache.open if item.id in listed]),
         look_up(console.client, name),
+        recent_releases(console.cache.ask, name, console.cache.open),
     )
+    seen = request.query_params.get("seen", "")
     return console.render(
         request,
         "agent.html",
-        status_code=400 if problem else 200,
+        status_code=200 if error is None else 400 if isinstance(error, CallerError) else 503,
         details=details,
         lookup=lookup,
         page=page,
@@ -127,8 +136,11 @@ async def _show_agent(
         agent_filter=agent_filter,
         parents=lineage(name)[1:-1][::-1],
         form=form or {},
-        problem=problem,
-        nonce=new_request_id(),
+        problem=error and explain(error),
+        releases=releases,
+        after=request.query_params.get("after", ""),
+        status_now=describe_status(name, details.agent.holds, int(seen) if _NUMBER.fullmatch(seen) else 0),
+        nonce=form["nonce"] if form else new_request_id(),  # A retry must lead to the same proposal.
         max_reason=MAX_TEXT,
     )
 
@@ -145,53 +157,77 @@ async def recent_calls(console: Console, name: str, limit: int, seconds: float) 
 async def _propose(console: Console, request: Request) -> Response:
     form = await console.read_form(request)
     name = agent_name(request)
+    user = console.require_user(request)
+    # Without `seen`, the client would end every current hold, including those that the form did not show.
+    seen = form.get("keep") or form.get("seen", "")
+    is_release = form.get("action") == RELEASE and _NUMBER.fullmatch(seen)
+    if not (is_release or form.get("action") == RESTRICT) or not form.get("nonce"):
+        raise HTTPException(400, "The submitted form is incomplete. Go back, reload the page, and try again.")
     try:
-        user = console.require_user(request)
-        needs_reason = bool(user.voters) and console.cache.rules.approval.needs_reason(RELEASE)
-        action, evidence, options = _read_proposal(form, needs_reason)
-        proposal = None
-        if action == RELEASE and (user.voters or not evidence):  # The reason goes into the vote.
-            proposal = await console.propose(user, action, name, incident=SHARED_RELEASE, **options)
-        # An operator who has voted against the shared release can only start another one.
-        if proposal is None or (not proposal.decided and _opposes(user.voters, proposal)):
-            # The same form leads to the same proposal, however often it is submitted.
-            request_id = f"console-{digest_of((form['nonce'], action, name, evidence, options))[:32]}"
-            proposal = await console.propose(user, action, name, evidence, request_id=request_id, **options)
-    except (UsageError, InvalidArgumentError, ConflictError) as error:
-        return await _show_agent(console, request, form, str(error))
-    if action == RELEASE:
-        # The user approves the proposal without seeing its page, and a faulty node can return any ID.
-        proposal = await console.find_proposal(proposal.id)
-        if (proposal.action, proposal.target, proposal.seen) != (RELEASE, name, options["seen"]):
-            raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested release. Try again.")
-        await console.approve(user.voters, proposal, evidence.get("reason", ""))  # Its page shows a failed vote.
-        if (await console.cache.reread(proposal)).approved:
-            return console.redirect("/agent", name=name)
+        if is_release:
+            return await _release(console, user, name, int(seen), form)
+        return await _restrict(console, user, name, form)
+    except ReplicationError as error:
+        return await _show_agent(console, request, form, error)
+
+
+async def _restrict(console: Console, user: ConsoleUser, name: str, form: Mapping[str, str]) -> Response:
+    deny, review = _patterns(form.get("deny", "")), _patterns(form.get("review", ""))
+    if not (deny or review):
+        raise UsageError("The restriction names no tool. Enter a tool to deny, or a tool that needs approval.")
+    evidence = {"reason": _reason(form, is_required=True)}
+    request_id = _request_id(name, form)
+    proposal = await console.propose(user, RESTRICT, name, evidence, deny=deny, review=review, request_id=request_id)
     return console.redirect(f"/proposals/{proposal.id}")
+
+
+async def _release(console: Console, user: ConsoleUser, name: str, seen: int, form: Mapping[str, str]) -> Response:
+    """Approve the release of an agent's holds up to `seen`, which all operators share."""
+    reason = _reason(form, is_required=bool(user.voters) and console.cache.rules.approval.needs_reason(RELEASE))
+    holds = await console.cache.ask(ListHoldsRequest(name))
+    if holds.verified and not any(hold.target == name and hold.number <= seen for hold in holds.items):
+        return console.redirect("/agent", name=name, after="stale", seen=seen)
+    if "keep" in form and not await _renew(console, user, name, seen, reason):
+        return console.redirect("/agent", name=name, after="renewal")
+    proposal = await console.propose(user, RELEASE, name, incident=SHARED_RELEASE, seen=seen)
+    if not proposal.decided and _opposes(user.voters, proposal):  # The operator can only start another release.
+        proposal = await console.propose(user, RELEASE, name, request_id=_request_id(name, form), seen=seen)
+    # The user approves the proposal without seeing its page, and a faulty node can return any ID.
+    proposal = await console.find_proposal(proposal.id)
+    if (proposal.action, proposal.target, proposal.seen) != (RELEASE, name, seen):
+        raise HTTPException(502, f"A node returned {proposal.id}, which is not the requested release. Try again.")
+    await console.approve(user.voters, proposal, reason)  # Its page shows a failed vote.
+    if (await console.cache.reread(proposal)).approved:
+        return console.redirect("/agent", name=name, after="release", seen=seen)
+    return console.redirect(f"/proposals/{proposal.id}")
+
+
+async def _renew(console: Console, user: ConsoleUser, name: str, seen: int, reason: str) -> bool:
+    """Approve the renewals that a release up to `seen` needs, and return whether all of them are in force."""
+    for renewal_id in await renew_restrictions(console.cache.ask, partial(console.propose, user), name, seen):
+        renewal = await console.find_proposal(renewal_id)
+        # A vote also fails if the votes of others have just decided the proposal.
+        problem = await console.approve(user.voters, renewal, reason)
+        if problem and not (await console.cache.reread(renewal)).approved:
+            raise ConflictError(concat(f"Your vote for the renewal {renewal_id} failed. ", problem))
+    holds = await console.cache.ask(ListHoldsRequest(name))
+    return holds.verified and not to_renew(holds.items, name, seen)
 
 
 def _opposes(voters: Sequence[str], proposal: ProposalInfo) -> bool:
     return any(vote.voter_id in voters and vote.value is not VoteValue.APPROVE for vote in proposal.votes)
 
 
-def _read_proposal(form: Mapping[str, str], release_needs_reason: bool) -> tuple[str, dict[str, str], dict[str, Any]]:
-    """Return the action, the evidence and the other options of the proposal that a form asks for.
+def _request_id(name: str, form: Mapping[str, str]) -> str:
+    """Return an ID with which the same form leads to the same proposal, however often it is submitted."""
+    return f"console-{digest_of((name, [item for item in sorted(form.items()) if item[0] != 'key']))[:32]}"
 
-    Raises:
-        HTTPException: The form lacks a hidden field.
-        UsageError: The reason is missing or too long.
-    """
-    action = form.get("action", "")
-    # Without `seen`, the client would end every current hold, including those that the form did not show.
-    lacks_seen = action == RELEASE and not re.fullmatch(r"[1-9][0-9]{0,14}", form.get("seen", ""))
-    if action not in ACTIONS or lacks_seen or not form.get("nonce"):
-        raise HTTPException(400, "The submitted form is incomplete. Go back, reload the page, and try again.")
-    reason = " ".join(form.get("reason", "").split())
-    if len(reason) > MAX_TEXT or (not reason and (action != RELEASE or release_needs_reason)):
+
+def _reason(form: Mapping[str, str], *, is_required: bool) -> str:
+    reason = form.get("reason", "").strip()
+    if len(reason) > MAX_TEXT or (is_required and not reason):
         raise UsageError(f"The reason has {len(reason)} characters. Enter a reason of 1 to {MAX_TEXT} characters.")
-    options: dict[str, Any] = {"seen": int(form["seen"])} if action == RELEASE else {}
-    options |= {effect: patterns for effect in ("deny", "review") if (patterns := _patterns(form.get(effect, "")))}
-    return action, {"reason": reason} if reason else {}, options
+    return reason
 
 
 def _patterns(text: str) -> list[str]:

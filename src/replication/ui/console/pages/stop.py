@@ -20,6 +20,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from agent_consensus.formats.escape import concat
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
 from replication.api.client import new_request_id
@@ -31,7 +32,7 @@ from replication.protocol.schema.proposals import STOP_PREFIX
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed, forward_statement
 from replication.ui.console.pages.agents import agent_name
-from replication.ui.console.stops import blocking_hold, stop_state, stop_to_join, stops_to_approve
+from replication.ui.console.stops import needs_stop, stop_state, stop_to_join, stops_to_approve
 from replication.ui.text.status import find_vote
 
 MAX_READS: Final = 4
@@ -53,22 +54,26 @@ async def _press(console: Console, request: Request) -> Response:
         return Response(encode(await _records_to_sign(console, user, agent, form)), media_type="application/json")
     if not user.may_propose:
         raise HTTPException(403, "Your sign-in does not allow you to stop an agent. Ask an approver or an operator.")
-    await _stop_as_operator(console, user, agent, reason=form.get("reason", "").strip())
-    return console.redirect("/agent", name=agent)
+    was_needed = await _stop_as_operator(console, user, agent, reason=form.get("reason", "").strip())
+    return console.redirect("/agent", name=agent, after="" if was_needed else "stale")
 
 
-async def _stop_as_operator(console: Console, user: ConsoleUser, agent: str, reason: str) -> None:
-    """Approve the agent's stops for the operator's voters, after proposing a stop if there is none to join."""
+async def _stop_as_operator(console: Console, user: ConsoleUser, agent: str, reason: str) -> bool:
+    """Approve the agent's stops for the operator's voters, after proposing a stop if there is none to join.
+
+    Return False if the agent was already stopped.
+    """
     stops = await _find_stops(console, agent)
+    if stops == []:
+        return False
     if stops is None:
         new_id = await _propose_stop(console, user, agent)
         stops = await _find_stops(console, agent, new_id)
-    if not stops:
-        return
-    problems = [await console.approve(user.voters, stop, reason) for stop in stops]  # A success is "".
+    problems = [await console.approve(user.voters, stop, reason) for stop in stops or ()]  # A success is "".
     # A vote also fails if the votes of others have just decided the proposal, which is no reason for alarm.
-    if all(problems) and not await _is_stopped(console, agent):
-        raise HTTPException(409, f"The agent is still running, because your vote failed. {problems[-1]}")
+    if problems and all(problems) and needs_stop(await _read_holds(console, agent)):
+        raise HTTPException(409, concat("The agent may still be running, because your vote failed. ", problems[-1]))
+    return True
 
 
 async def _records_to_sign(
@@ -110,7 +115,7 @@ async def _find_stops(console: Console, agent: str, new_id: str = "") -> list[Pr
         HTTPException: `new_id` is not an open stop of this agent, and the agent is still running.
     """
     holds = await _read_holds(console, agent)
-    if blocking_hold([hold for hold in holds if not hold.is_automatic]):  # An automatic one misses other spellings.
+    if not needs_stop(holds):
         return []
     pending_ids = [hold.proposal_id for hold in holds if hold.target == agent and hold.pending]
     proposals = await _read_proposals(console, agent, pending_ids, new_id)
@@ -123,9 +128,9 @@ async def _find_stops(console: Console, agent: str, new_id: str = "") -> list[Pr
         return stops_to_approve(undecided, stop)
     # The new stop may have been approved already. But a faulty node can return the ID of any approved proposal, so
     # only a hold on the agent shows that it is stopped.
-    if await _is_stopped(console, agent):
+    if not needs_stop(await _read_holds(console, agent)):
         return []
-    raise HTTPException(409, f"The agent is still running, because {stop.id} did not stop it. Try again.")
+    raise HTTPException(409, f"The agent may still be running, because {stop.id} did not stop it. Try again.")
 
 
 async def _read_proposals(console: Console, agent: str, pending_ids: list[str], new_id: str) -> dict[str, ProposalInfo]:
@@ -148,10 +153,6 @@ async def _propose_stop(console: Console, user: ConsoleUser, agent: str) -> str:
     """Propose a stop for an operator, and return its ID."""
     request_id = STOP_PREFIX + new_request_id()  # The prefix marks the quarantine as a stop.
     return (await console.propose(user, ProposalAction.QUARANTINE, agent, request_id=request_id)).id
-
-
-async def _is_stopped(console: Console, agent: str) -> bool:
-    return blocking_hold(await _read_holds(console, agent)) is not None
 
 
 async def _read_holds(console: Console, agent: str) -> tuple[HoldDetail, ...]:

@@ -27,6 +27,12 @@ function patch(old, fresh) {
     if (old.nodeValue !== fresh.nodeValue) old.nodeValue = fresh.nodeValue;
     return;
   }
+  if (old.matches("[data-kept]")) return; // The user's own input, which the server's page does not have.
+  // The buttons of an open form end only the holds that the user has read. Other ones wait until the user asks for them.
+  if (old.matches("details[open] [data-ends]") && fresh.dataset.ends && fresh.dataset.ends !== old.dataset.ends) {
+    old.querySelector(".changed").hidden = false;
+    return;
+  }
   for (const name of new Set([...old.getAttributeNames(), ...fresh.getAttributeNames()])) {
     if (name === "open" || name === "inert" || old.getAttribute(name) === fresh.getAttribute(name)) continue;
     if (fresh.hasAttribute(name)) old.setAttribute(name, fresh.getAttribute(name));
@@ -45,11 +51,16 @@ function patch(old, fresh) {
       old.insertBefore(child, unused[next] ?? null);
       continue;
     }
-    for (const skipped of unused.slice(next, index)) skipped.remove();
+    unused.slice(next, index).forEach(discard);
     patch(unused[index], child);
     next = index + 1;
   }
-  for (const rest of unused.slice(next)) rest.remove();
+  unused.slice(next).forEach(discard);
+}
+
+// A stop's dialog with a typed reason stays until the user closes it. A press then says what has happened meanwhile.
+function discard(node) {
+  if (!node.querySelector?.(".stop :popover-open [name=reason]")?.value) node.remove();
 }
 
 // An agent can withdraw its call, and so move the button of another call under the pointer. A button that has just
@@ -91,8 +102,8 @@ const readPage = async (response) => new DOMParser().parseFromString(await respo
 // It changes whenever the user asks for other content. A slow update must not bring the earlier content back.
 let pageVersion = 0;
 
-async function refresh() {
-  const started = Date.now(), version = pageVersion;
+async function update() {
+  const version = pageVersion;
   if (!document.hidden && !document.querySelector("[aria-busy]")) {
     try {
       const source = document.querySelector("[data-source]")?.dataset.source ?? location.href;
@@ -103,9 +114,20 @@ async function refresh() {
       show(null, false); // The next attempt may succeed.
     }
   }
+}
+
+async function refresh() {
+  const started = Date.now();
+  await update();
   // A slow page is refreshed less often, so that open tabs do not overload the nodes.
   setTimeout(refresh, Math.max(POLL_MS, 3 * Math.min(Date.now() - started, POLL_MS * 2)));
 }
+
+document.addEventListener("click", (event) => {
+  if (!event.target.matches("[data-ends] .changed button")) return;
+  delete event.target.closest("[data-ends]").dataset.ends;
+  update();
+});
 
 // A confirmation dialog opens with Cancel in focus. `autofocus` would also take effect when the page loads.
 document.addEventListener("toggle", (event) => {
@@ -125,4 +147,10 @@ if (signInForm) {
   countDown();
   setInterval(countDown, 1000);
   if (document.querySelector("main [data-live]:not(#health)")) setTimeout(refresh, POLL_MS);
+  // A browser's tabs share one session. Each reloads when another signs out, and when another has signed in again.
+  if (location.hash === "#signed-out" && !document.getElementById("sign-out")) localStorage.setItem("signed-out", Date.now());
+  if (document.getElementById("sign-out")) localStorage.removeItem("signed-out");
+  addEventListener("storage", ({ key }) => {
+    if (key === "signed-out" && !location.pathname.endsWith("/enter")) location.replace(location.pathname + location.search);
+  });
 }
