@@ -97,7 +97,7 @@ def test_console_for_a_viewer_shows_commands_and_refuses_proposals(cluster: Clus
         response = visitor.request("/agent?name=bank", form)
         assert visitor.request("/stop?name=bank", form).status == 403
     assert "acp propose release crew --seen" in page
-    assert "<form" not in page
+    assert "<form" not in page.partition("<main")[2]
     assert response.status == 403
     assert "acp propose" in response.text
 

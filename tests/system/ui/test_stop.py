@@ -105,7 +105,7 @@ def test_operators_at_their_own_consoles_share_a_renewal_and_a_release(cluster: 
         def submit(visitor: Visitor, path: str, **fields: str) -> str:
             response = visitor.request(path, {"key": visitor.key(page), "nonce": "1", "action": "release"} | fields)
             assert response.status == 303, response.text
-            return response.headers["location"]
+            return response.headers["location"].rpartition("/")[2]
 
         for number, visitor in enumerate(visitors):
             submit(visitor, "/stop?name=a", reason=f"Stop {number}.")
@@ -116,7 +116,7 @@ def test_operators_at_their_own_consoles_share_a_renewal_and_a_release(cluster: 
         assert all("after=renewal" in result for result in results)
         assert all(item.action == "restrict" for item in client.list_proposals("open"))
         release = submit(visitors[2], page, keep="2", reason="It is fixed.")
-        assert "/proposals/" in release
+        assert release.startswith("prop-")
         until(lambda: re.search("It is fixed.*Needs 2 more approvals", visitors[0].request(page).text, re.DOTALL))
         assert re.search("Needs 2 more approvals.*It is fixed", cluster.acp("agents", "a").out, re.DOTALL)
         assert submit(visitors[0], page, keep="2") == release

@@ -321,7 +321,9 @@ def submit_proposal(
         before_wait()
 
     with ThreadPoolExecutor(1) as pool:  # `on_open` runs in the client's thread, so it cannot call the client.
-        return client.propose(*arguments, wait_for_decision=wait, on_open=partial(pool.submit, announce), **options)
+        return client.propose(
+            *arguments, wait_for_decision=wait, on_open=lambda proposal: pool.submit(announce, proposal), **options
+        )
 
 
 def parse_evidence(text: str) -> dict[str, Any]:
