@@ -7,7 +7,7 @@ from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Page, expect
-from tests.browser.checks import DESKTOP, PHONE
+from tests.browser.checks import DESKTOP, PHONE, status_of
 from tests.browser.conftest import OpenPage
 from tests.browser.office import Office
 
@@ -59,6 +59,6 @@ def test_search_keeps_what_was_typed_as_text(page: Page, dev: Office) -> None:
     expect(page.locator("#q")).to_have_value(typed)
     expect(page.locator(".nothing")).to_have_count(4)
     too_long = typed + "x" * MAX_SEARCH_LENGTH
-    text = page.request.get(f"{dev.url}/search?q={quote(too_long)}").text()
-    assert 'id="hint"' in text
-    assert f'{"x" * MAX_SEARCH_LENGTH}"' in text
+    assert status_of(page, f"{dev.url}/search?q={quote(too_long)}") == 400
+    expect(page.locator("#q")).to_have_value(too_long)
+    expect(page.locator("#hint")).to_be_visible()

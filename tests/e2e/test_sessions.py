@@ -35,6 +35,7 @@ from replication.errors import (
     ResponseError,
     UnknownProposalError,
     UnknownVoterError,
+    UsageError,
 )
 
 pytestmark = pytest.mark.cluster

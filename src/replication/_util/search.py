@@ -11,9 +11,11 @@ A search is a list of terms, and an item is found if it matches all of them. A t
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Final
 
 from replication._util.limits import format_proposal_id
@@ -62,7 +64,7 @@ class Search:
         return (
             all(map(text.__contains__, self.words))
             and all(proposal_id in text and re.search(f"{proposal_id}(?![0-9])", text) for proposal_id in self.ids)
-            and all(date in text or _is_at(time_ms, date) or _is_at(later_ms, date) for date in self.dates)
+            and all(date in text or time_ms in _period(date) or later_ms in _period(date) for date in self.dates)
         )
 
 
@@ -71,5 +73,11 @@ def fold(text: str) -> str:
     return text.casefold()
 
 
-def _is_at(time_ms: int, date: str) -> bool:
-    return 0 < time_ms <= MAX_TIME_MS and str(datetime.fromtimestamp(time_ms // 1000, UTC)).startswith(date)
+@lru_cache
+def _period(date: str) -> range:
+    """Return the times in milliseconds that are printed with this start. An impossible date has none."""
+    start, stop = (
+        bisect_left(range(MAX_TIME_MS // 1000), text, key=lambda seconds: str(datetime.fromtimestamp(seconds, UTC)))
+        for text in (date, f"{date}~")
+    )
+    return range(max(1000 * start, 1), 1000 * stop)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import csv
+import io
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from tests.support import acp_processes
@@ -22,7 +25,11 @@ from replication._util.times import host_time_ms
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.cli.common.connection import ConnectionOptions
 from replication.cli.common.main import ExitCode
+from replication.errors import UnavailableError
+from replication.history.summary import ReportData
 from replication.protocol.schema.tool_calls.grants import Grant
+from replication.ui.console import decisions
+from replication.ui.console.pages import grants
 from replication.ui.console.views import UNVERIFIED_PROPOSAL
 
 POLICY = """\
@@ -121,6 +128,35 @@ def test_console_with_a_faulty_voter_shows_only_the_truth(cluster: Cluster, *, i
         assert visitor.request("/proposals/prop-0099").status == 404
 
 
+def ids_in(sheet: str) -> list[str]:
+    return [row[0] for row in csv.reader(io.StringIO(sheet, newline=""))][1:]
+
+
+@pytest.mark.parametrize("behavior", ["forge", "hide"])
+def test_search_with_a_faulty_voter_finds_every_match_in_the_csv_and_the_command(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, behavior: Behavior
+) -> None:
+    behave(cluster, {"node-1": behavior})
+    monkeypatch.setattr(decisions, "MAX_PAGE_SIZE", 1)
+    with console(ConnectionOptions(cluster.directory)) as visitor:
+        sheet = visitor.request("/audit/decisions.csv?q=CHECKED+node-3").text
+    assert (ids_in(sheet), FORGED in sheet) == (["prop-0001", "prop-0002"], False)
+    assert ids_in(cluster.acp("proposal", "list", "--search", "LEAK", "--format", "csv").out) == ["prop-0002"]
+    listed = cluster.acp("proposal", "list", "--search", "QUARANT reason", "--json").json
+    assert [item["id"] for item in listed] == ["prop-0002", "prop-0003"]
+
+
+def test_search_with_a_failing_part_says_so(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(grants, "find", AsyncMock(side_effect=UnavailableError("No voter responded.")))
+    monkeypatch.setattr(ReportData, "selected", lambda _: iter(()))  # As if the nodes had just archived everything.
+    with console(ConnectionOptions(cluster.directory)) as visitor:
+        text = text_of(visitor, "/search?q=rumor")
+        assert "The grants could not be searched" in text
+        assert "terminate innocent" in text
+        response = visitor.request("/audit/decisions.csv")
+        assert (response.status, 'id="hint"' in response.text) == (503, True)
+
+
 @pytest.mark.parametrize("options", [(), ("--node", "node-1")])
 def test_notifier_with_a_faulty_voter_sends_the_true_details(
     cluster: Cluster, tmp_path: Path, options: tuple[str, ...]
@@ -201,6 +237,7 @@ def test_last_voter_is_shown_as_unverified_and_causes_no_notification(cluster: C
         for path in ("/", "/proposals/prop-0003", "/agents", "/agent?name=rogue", "/grants", "/limits", "/audit"):
             assert "Unverified" in text_of(visitor, path, is_verified=False)
         with console(ConnectionOptions(cluster.directory, node="node-2")) as other:
+            assert "could lack some" in other.request("/audit/decisions.csv").text
             assert UNVERIFIED_PROPOSAL in text_of(other, "/proposals/prop-0003", is_verified=False)
         assert UNVERIFIED_PROPOSAL not in text_of(visitor, "/proposals/prop-0003", is_verified=False)
         assert cluster.acp("agents", "--json").json["verified"] is False

@@ -10,10 +10,11 @@ import typer
 from msgspec.structs import replace
 
 from replication._util.codec import decode, encode
-from replication._util.limits import parse_proposal_id
+from replication._util.limits import MAX_PAGE_SIZE, parse_proposal_id
+from replication._util.search import Search
 from replication.api.client import Client
 from replication.api.client.async_client import Certificate
-from replication.api.messages.voting import ProposalInfo
+from replication.api.messages.voting import ListProposalsRequest, ProposalInfo
 from replication.cli.audit import questions
 from replication.cli.audit.archives import ArchivesOption, find_archives, from_archives
 from replication.cli.audit.audit import write_lines
@@ -23,9 +24,10 @@ from replication.cli.common.completion import ProposalArgument
 from replication.cli.common.connection import ConnectionOptions, connection_flags
 from replication.cli.common.options import JsonOption, OutputOption, reject_options
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note, print_verbatim, table
+from replication.consensus.model import ProposalStatus
 from replication.errors import NotFoundError, UnavailableError
 from replication.history.files import confirm_early_blocks
-from replication.history.selection import ProposalFilter
+from replication.history.selection import ProposalFilter, require_search
 from replication.node.storage.archives import Archive
 from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.kinds import ProposalKind
@@ -42,6 +44,14 @@ def list_proposals(
     action: questions.ActionOption = None,
     since: questions.SinceOption = None,
     until: questions.UntilOption = None,
+    words: Annotated[
+        str,
+        typer.Option(
+            "--search",
+            metavar="WORDS",
+            help="Words that must all be part of a proposal's ID, names, evidence, reasons or date (YYYY-MM-DD).",
+        ),
+    ] = "",
     archives: ArchivesOption = None,
     output_format: questions.FormatOption = "text",
     output: questions.CsvFileOption = None,
@@ -50,6 +60,7 @@ def list_proposals(
     """List proposals from oldest to newest.
 
     With --agent, --action, --since, --until, --archives or --format csv, the list includes archived proposals.
+    --search covers only the proposals that the nodes have not archived.
 
     Pending tool calls come last, after any proposed holds. With --open, the table shows the missing votes. If --node or
     --node-dir selects your voter, the proposals that need its vote come first. Running `acp` without arguments also
@@ -59,31 +70,38 @@ def list_proposals(
         acp proposal list
         acp proposal list --open --json
         acp proposal list --agent agent-7 --action quarantine --since 30d
+        acp proposal list --search "refund A-4711"
     """
+    if search := Search.parse(words):
+        reject_options("the nodes search only what they have not archived", archives=archives or None)
     if only_open:
         reject_options("an open proposal waits for no executor", unconfirmed=unconfirmed or None)
     selection = questions.select(agent, action, since, until)
     is_csv = questions.wants_csv(output_format, output, as_json=as_json)
     with options.open() as client:
+        found = _find(client, search) if search else None
         if is_csv:
             report = questions.read_log(options, selection, find_archives(client, options, archives))
             histories = (
                 item
                 for item in report.data.selected()
-                if (item.state == "open" or not only_open) and (item.is_unconfirmed or not unconfirmed)
+                if (item.state == "open" or not only_open)
+                and (item.is_unconfirmed or not unconfirmed)
+                and (found is None or item.id in found)
             )
             return questions.write_csv(report, histories, output)
         listed = {
             item.id: item
             for item in client.list_proposals("open" if only_open else "", unconfirmed=unconfirmed)
             if selection.matches(item.action, item.target, item.created_ms, item.decided_ms)
+            and (found is None or item.id in found)
         }
         if only_open:
-            return _list_open(client, listed.values(), connection_flags(ctx), is_filtered=bool(selection))
+            return _list_open(client, listed.values(), connection_flags(ctx), is_filtered=bool(selection or search))
         # The nodes archive no proposal that is open or waits for an executor.
-        if not unconfirmed and (archived_size := client.audit_entries(0, 1).archived_size):
-            found = find_archives(client, options, archives) if selection or archives else None
-            listed = {item.id: item for item in _archived(options, selection, found, archived_size)} | listed
+        if not unconfirmed and not search and (archived_size := client.audit_entries(0, 1).archived_size):
+            files = find_archives(client, options, archives) if selection or archives else None
+            listed = {item.id: item for item in _archived(options, selection, files, archived_size)} | listed
     proposals = sorted(
         listed.values(),
         key=lambda item: (item.kind is ProposalKind.CALL and not item.decided, parse_proposal_id(item.id)),
@@ -92,8 +110,19 @@ def list_proposals(
     return CommandResult(
         [_list_item(item) for item in proposals],
         table("", columns, map(views.list_row, proposals)),
-        messages="No proposal matches." if selection and not proposals else "",
+        messages="No proposal matches." if (selection or search) and not proposals else "",
     )
+
+
+def _find(client: Client, search: Search) -> set[str]:
+    """Return the IDs of the proposals that match a search, and say so if some are archived."""
+    require_search(search, client.epoch().rules)
+    if client.audit_entries(0, 1).archived_size:
+        note("Archived proposals are not searched. To include them, use filters such as --since or --agent instead.")
+    requests = (
+        ListProposalsRequest(status, MAX_PAGE_SIZE, search=search.text) for status in (ProposalStatus.OPEN, None)
+    )
+    return {item.id for request in requests for page in client.pages(request) for item in page.items}
 
 
 def _archived(

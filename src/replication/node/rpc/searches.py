@@ -11,7 +11,7 @@ from replication.node.storage.proposal_index import SEARCH_SPAN
 from replication.node.storage.proposal_search import SearchScope
 
 ROUND_PAUSE_SECONDS: Final = 5.0
-STEP_PAUSE_SECONDS: Final = 0.05
+STEP_PAUSE_SECONDS: Final = 0.1
 """The pause after each step in the background, which keeps that work to a few percent of a processor."""
 
 

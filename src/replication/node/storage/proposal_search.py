@@ -40,8 +40,8 @@ _READING_COST: Final = 4 * 1024
 _MAX_KEPT_CHARACTERS: Final = 2048
 
 _CANDIDATES: Final = (
-    "SELECT number, proposals.digest, iif(?, (SELECT line FROM evidence JOIN disclosures USING (slot) "  # noqa: S608  # constants
-    "WHERE evidence.number = proposals.number), NULL), "
+    "SELECT number, proposals.digest, ifnull((SELECT line FROM evidence JOIN disclosures USING (slot) "  # noqa: S608  # constants
+    "WHERE ? AND evidence.number = proposals.number), x''), "
     # All that can be added to a decided proposal: its receipts, and the ballots under its `late_key`.
     "reports || (SELECT '/' || total(entry) FROM ballots WHERE voter = printf('late prop-%04d', number)) "
     f"FROM proposals WHERE status {{}} 'open' AND {SEARCH_FILTER} ORDER BY number DESC"
@@ -63,6 +63,13 @@ class _Words(NamedTuple):
     version: object
     text: str
     times_ms: tuple[int, ...]
+
+    def match(self, search: Search, disclosure: bytes) -> bool:
+        """Return whether the proposal matches. Parsing is slow, so it only rules out a match beside the evidence."""
+        if not search.matches((self.text, _document_text(disclosure)), *self.times_ms):
+            return False
+        evidence = bytes(decode(disclosure, Disclosure).evidence) if disclosure else b""
+        return search.matches((self.text, _document_text(evidence)), *self.times_ms)
 
 
 class ProposalSearch:
@@ -96,10 +103,9 @@ class ProposalSearch:
                 if words is None or words.version != version:
                     words = self._read_words(number, digest, version)
                     cost += _READING_COST
-                evidence = _document_text(bytes(decode(line, Disclosure).evidence)) if line else ""
-                if search and search.matches((words.text, evidence), *words.times_ms):
+                if search and words.match(search, line):
                     found.append(number)
-                cost += len(words.text) + len(evidence)
+                cost += len(words.text) + len(line)
                 if cost >= _STEP_CHARACTERS:
                     return found, range(numbers.start, number)
         return found, range(0)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from tests.support.protocol.ledger_builder import LedgerBuilder
 
 from replication.api.client.comparison import ReplyComparison
-from replication.api.client.read_rules import RULES
+from replication.api.client.read_rules import rule_for
 from replication.api.client.replies import NodeReply
 from replication.api.convert import to_message
 from replication.api.heights import NO_ATTESTATION, Heights
@@ -57,7 +57,7 @@ def reply(request, voter, answer, height, attested=None):
 
 def compare(epoch, request, replies):
     """Return the first result that the replies give as they arrive, and the comparison."""
-    comparison = ReplyComparison(request, RULES[type(request)], epoch)
+    comparison = ReplyComparison(request, rule_for(request), epoch)
     for item in replies:
         comparison.add(reply(request, *item))
         if (result := comparison.result()) is not None:
@@ -143,6 +143,12 @@ def test_comparison_with_refusal_keeps_only_a_text_that_two_voters_sent(epoch):
     ):
         assert isinstance(result, NotFoundError)
         assert "run this" not in str(result)
+
+
+def test_comparison_of_a_search_does_not_blame_a_voter_that_has_erased_the_evidence(epoch):
+    replies = ("m1", page(), 5), ("m2", page(1), 5), ("m3", page(1), 5)
+    result, comparison = compare(epoch, ListProposalsRequest(ProposalStatus.OPEN, search="a-4711"), replies)
+    assert (result, comparison.dissenters) == (page(1), set())
 
 
 def test_comparison_with_different_evidence_at_each_voter_merges_and_blames_nobody(epoch):

@@ -57,6 +57,7 @@ def found(store: Store, text: str, **scope: object) -> list[int]:
         ("m2", [4, 3, 2, 1]),
         ("research freeze", []),
         ("signature", []),
+        ("salt", []),
     ],
 )
 def test_search_finds_names_values_voters_and_reasons(text: str, expected: list[int]) -> None:

@@ -26,7 +26,7 @@ from replication.policy.checks.explanations import MAX_NAME_BYTES
 from replication.policy.checks.origin.conversation import Conversation, Distrust
 from replication.policy.checks.origin.declarations import chosen_values
 from replication.policy.checks.origin.documents import parse_literal
-from replication.policy.checks.origin.passages import Search, Source, search_value, tool_name
+from replication.policy.checks.origin.passages import Source, ValueSearch, search_value, tool_name
 from replication.protocol.schema.masks import Masker, credentials_of, plain_mask
 from replication.protocol.schema.tool_calls.call_details import shorten
 from replication.protocol.schema.tool_calls.explanations import Cause
@@ -42,8 +42,8 @@ _ENTRIES_PER_STEP: Final = 8
 
 
 def trace_sources(
-    searches: Iterable[Search], conversation: Conversation, sources: Sequence[Source]
-) -> tuple[dict[int, tuple[Cause, ...]], list[Search]]:
+    searches: Iterable[ValueSearch], conversation: Conversation, sources: Sequence[Source]
+) -> tuple[dict[int, tuple[Cause, ...]], list[ValueSearch]]:
     """Walk back from the source of each value to which the origin check objects.
 
     Args:
@@ -57,7 +57,7 @@ def trace_sources(
     """
     starts = {search.source.position: search.source for search in searches if search.source}
     causes: dict[int, tuple[Cause, ...]] = {}
-    further_searches: list[Search] = []
+    further_searches: list[ValueSearch] = []
     for position, start in starts.items():
         # Each chain has its own share of the work, so that an attacker's long chain cannot hide the others.
         budget = Budget(MAX_STEPS // len(starts))
@@ -68,14 +68,14 @@ def trace_sources(
 
 def _walk_back(
     source: Source | None, conversation: Conversation, sources: Sequence[Source], budget: Budget
-) -> tuple[tuple[Cause, ...], list[Search]]:
+) -> tuple[tuple[Cause, ...], list[ValueSearch]]:
     """Return the chain of causes behind one source, latest first, and the searches that were made for it.
 
     Each round of the loop takes one step of the example above: from the result `source` to the call behind it, and from
-    that call's value to the earlier entry of `sources` that contains it. A `Search` is the outcome of looking there.
+    that call's value to the earlier entry of `sources` that contains it. A `ValueSearch` is the outcome of that.
     """
     causes: list[Cause] = []
-    all_searches: list[Search] = []
+    all_searches: list[ValueSearch] = []
     # If the budget runs out or a call's arguments cannot be parsed, the chain so far is still useful.
     with suppress(TooComplexError, ValueError):
         # `conversation.calls` has only the results that are distrusted because of a call. Any other source is
@@ -89,7 +89,7 @@ def _walk_back(
             earlier_sources = [item for item in sources if item.position < call_position]
             searches = [search_value(value, earlier_sources, budget) for value in values]
             if not searches:  # The call is still a cause, although no value of it can be named.
-                searches = [Search("", [], is_complete=False)]
+                searches = [ValueSearch("", [], is_complete=False)]
             all_searches += searches
 
             # The searches are in the order of `values`, longest first. Continue with the first value whose source was

@@ -35,7 +35,7 @@ from replication.policy.checks.origin.conversation import Conversation, Distrust
 from replication.policy.checks.origin.conversation_cache import ConversationCache, Owner
 from replication.policy.checks.origin.declarations import Place, chosen_values
 from replication.policy.checks.origin.links import find_links, is_address
-from replication.policy.checks.origin.passages import MESSAGE_NAMES, Search, Source, search_sources
+from replication.policy.checks.origin.passages import MESSAGE_NAMES, Source, ValueSearch, search_sources
 from replication.policy.checks.origin.values import Kind, Value, digests_of, is_out_of_range, values_in
 from replication.protocol.schema.tool_calls.explanations import Cause
 from replication.protocol.schema.tool_calls.grants import grantable_value
@@ -100,7 +100,7 @@ class Origins:
     user_message: str = ""
     first_user_message: str = ""
     sources: Callable[[], Sequence[Source]] = field(default=tuple, compare=False)
-    searches: tuple[Search, ...] = ()
+    searches: tuple[ValueSearch, ...] = ()
     distrusting_keys: frozenset[str] = frozenset()
 
 
@@ -212,7 +212,7 @@ def naming_keys(finding: Finding, keys: Collection[str]) -> Finding:
     return replace(finding, reason=f"{finding.reason}; the policy does not set {missing}") if missing else finding
 
 
-def _source_keys(finding: Finding, search: Search | None, conversation: Conversation) -> set[str]:
+def _source_keys(finding: Finding, search: ValueSearch | None, conversation: Conversation) -> set[str]:
     """Return the keys of the policy file, such as `user`, that keep a value from having a trusted origin.
 
     A key is included if it makes a message untrusted, and that message contains the value or directed its look-up.
@@ -280,7 +280,7 @@ def _searched_text(value: Value) -> str:
 
 
 def _finding(
-    item: _Checked, conversation: Conversation, search: Search | None, causes: Mapping[int, tuple[Cause, ...]]
+    item: _Checked, conversation: Conversation, search: ValueSearch | None, causes: Mapping[int, tuple[Cause, ...]]
 ) -> Finding:
     """Describe a value without an origin. Its source is the latest entry that contains it and is not trusted."""
     place, value, is_control, _ = item

@@ -95,7 +95,7 @@ class Match(NamedTuple):
     marks: list[range]
 
 
-class Search(NamedTuple):
+class ValueSearch(NamedTuple):
     """The result of searching for a value without an origin.
 
     Attributes:
@@ -114,13 +114,13 @@ class Search(NamedTuple):
         return next((match.source for match in self.matches if match.text == self.value), None)
 
 
-def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[Search]:
+def search_sources(values: Collection[str], sources: Sequence[Source]) -> list[ValueSearch]:
     """Search for each value with an equal share of `MAX_SEARCH_STEPS`, so that a costly one cannot starve the rest."""
     return [search_value(value, sources, Budget(MAX_SEARCH_STEPS // len(values))) for value in values]
 
 
 def quote_sources(
-    searches: Sequence[Search], sources: Sequence[Source], messages: Collection[str], known: Collection[str] = ()
+    searches: Sequence[ValueSearch], sources: Sequence[Source], messages: Collection[str], known: Collection[str] = ()
 ) -> tuple[tuple[Passage, ...], int]:
     """Quote each source of some values once, and the latest untrusted entries in the room that remains.
 
@@ -177,7 +177,7 @@ def _quote_each(
     return [passages[source.position] for source in sources if source.position in passages]
 
 
-def search_value(value: str, sources: Sequence[Source], budget: Budget) -> Search:
+def search_value(value: str, sources: Sequence[Source], budget: Budget) -> ValueSearch:
     """Search for one value, until the budget has run out."""
     matches: list[Match] = []
     try:
@@ -185,8 +185,8 @@ def search_value(value: str, sources: Sequence[Source], budget: Budget) -> Searc
         for word in () if matches else _distinctive_words(value):
             matches.extend(_matches(word, sources, budget))
     except TooComplexError:
-        return Search(value, matches, is_complete=False)
-    return Search(value, matches, is_complete=True)
+        return ValueSearch(value, matches, is_complete=False)
+    return ValueSearch(value, matches, is_complete=True)
 
 
 def _distinctive_words(value: str) -> list[str]:
