@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -154,3 +155,20 @@ def test_refusal_of_the_consoles_key_lasts_until_the_node_pins_another_key(monke
     assert (cache.forbidden_reason, cache.submitted_vote(CALL).problem) == ("not pinned", "not pinned")
     cache._set_statuses({"node-1": Mock(pinned_keys=(PinnedKey("carol", "0" * 64),))})
     assert (cache.forbidden_reason, cache.submitted_vote(CALL)) == ("", None)
+
+
+def test_entries_of_ordinary_tool_calls_do_not_make_the_cache_read_the_proposals_again() -> None:
+    stale = dict[str, bool]()
+
+    async def watch(_size: int) -> AsyncIterator[object]:
+        for event_type in ("charge", "vote", "verdicts", "tally"):
+            cache._is_stale.clear()
+            yield SimpleNamespace(event_type=event_type)
+            stale[event_type] = cache._is_stale.is_set()
+        raise asyncio.CancelledError
+
+    client: Any = SimpleNamespace(epoch_chain=lambda: EPOCHS, audit_head=AsyncMock(), watch=watch)
+    cache = ConsoleCache(client, None)
+    with pytest.raises(asyncio.CancelledError):
+        asyncio.run(cache._watch_audit_log())
+    assert stale == {"charge": False, "vote": True, "verdicts": False, "tally": True}

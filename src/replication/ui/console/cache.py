@@ -55,6 +55,7 @@ from replication.api.messages.voting import (
 from replication.consensus.model import ProposalStatus, VoteValue
 from replication.errors import NotFoundError, ReplicationError, UnavailableError
 from replication.policy.needs import Deciders
+from replication.protocol.schema.audit_chain import AuditEventType
 from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.voting_rules import ClusterRules
@@ -111,6 +112,9 @@ SIGNED_REASONS: Final = frozenset({"NO_QUORUM_OF_NODES"})
 
 FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
 """The error codes that mean the console is not allowed to cast the voter's vote."""
+
+CALL_EVENTS: Final = frozenset({AuditEventType.VERDICTS, AuditEventType.CHARGE})
+"""The audit entries of ordinary tool calls. They change no proposal, and are most of a busy cluster's entries."""
 
 _log = logging.getLogger(__name__)
 
@@ -370,13 +374,14 @@ class ConsoleCache:
         return await self.client.vote(proposal.id, value, reason, digest=proposal.digest, node=voter)
 
     async def _watch_audit_log(self) -> None:
-        """Mark the cache stale at each committed entry, reconnecting when the stream ends."""
+        """Mark the cache stale at each committed entry that can change it, reconnecting when the stream ends."""
         while True:
             try:
                 size = (await self.client.audit_head()).audit_size
                 self._is_stale.set()
-                async for _ in self.client.watch(size):
-                    self._is_stale.set()
+                async for entry in self.client.watch(size):
+                    if entry.event_type not in CALL_EVENTS:
+                        self._is_stale.set()
             except ReplicationError as error:
                 _log.info("cannot watch the audit log: %s", error)
                 self._is_stale.set()
