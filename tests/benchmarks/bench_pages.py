@@ -1,9 +1,12 @@
 """Shows that the cost of a page does not grow with history.
 
-Usage: `python -m tests.benchmarks.bench_pages [--small N] [--large N] [--agents N] [--rounds N] [--only TEXT]`
+Usage: `python -m tests.benchmarks.bench_pages [--small N] [--large N] [--open N ...] [--rounds N] [--only TEXT]`
 
-Two real clusters get a short and a long history. Each case runs on both in alternating rounds, so that both see the
-same machine load. A ratio near 1 means that the case does not depend on the length of the history.
+Two real clusters get a short and a long history: 100 and 10,000 decided proposals that each hold an agent, and
+verdicts, grants and pending calls in the same ratio. Each case runs on both in alternating rounds, so that both see the
+same machine load. A ratio near 1 means that the case does not depend on the length of the history. A case is marked
+SLOW if it takes more than 0.5 s and more than twice its time on the short history. `first` is its first run on the
+long one. The console's cases then run again on clusters in which thousands of further proposals are open.
 With `--sizes`, the benchmark instead prints the disk space of a verdict with 200 agents.
 
 To add a case, decorate a generator with `@case`. It receives a `Bench`, prepares what it needs, yields the operation to
@@ -17,30 +20,40 @@ import asyncio
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager, closing, suppress
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from functools import cached_property, partial
 from hashlib import sha256
+from itertools import cycle
 from pathlib import Path
 from statistics import median
 
+from tests.support.protocol.ledger_builder import LedgerBuilder
 from tests.support.real_cluster import Cluster, provisioned_cluster, until
-from tests.support.ui.served_console import served_console
+from tests.support.ui.served_console import Visitor, served_console
 
-from agent_consensus import PermitClient
 from agent_consensus.results import AgentStatus
+from replication._util.codec import encode
+from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
+from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
 from replication.node.setup.config import PermitSettings
 from replication.node.setup.directory import NodeDirectory
+from replication.node.storage.store import Store, Write
 from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
 from replication.node.tool_calls.verdicts.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
+from replication.policy.settings import PolicyKind, PolicySettings
+from replication.protocol.crypto.keys import SigningKey
+from replication.protocol.ordering.safety_rules import SafetyState
+from replication.protocol.schema.epochs import UpdateRules
+from replication.protocol.schema.proposals import Proposal, Vote
 from replication.protocol.schema.tool_calls.call_details import MAX_LOGGED_BYTES, CallDetails
 from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PermitVerdict, VerdictValue
-from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.activity.agents import AgentFilter, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, count_calls, follow_calls, list_calls
 from replication.ui.activity.history import value_history
@@ -52,11 +65,27 @@ RARE_CALLS = 200
 RARE_AGENT = "rare"
 PAGE_SIZE = 50
 AGENT_PAGE_SIZE = 20
-HELD_AGENTS = 5000
-"""The number of agents that have a hold in the long history."""
+HELD_AGENTS = 10_000
+"""The number of agents that have a hold in the long history, each from its own proposal."""
+GRANTS = 500
+CUSTOMERS = 500
+"""The number of values that count toward a limit in the long history."""
 PENDING_CALLS = 1000
 """The number of calls that wait for approval in the long history."""
-RULES = ClusterRules(max_pending_calls=4096, max_pending_calls_per_enforcer=2048, max_pending_calls_per_account=1024)
+RULES = replace(
+    DEFAULT_RULES,
+    max_active_proposals=10_000,
+    max_pending_calls=4096,
+    max_pending_calls_per_enforcer=2048,
+    max_pending_calls_per_account=1024,
+)
+POLICY = """
+[tools]
+transfer_funds = { skip = ["origin"], review = true }
+refund = { skip = ["origin"], limit = [{ max = 2, window = "24h", per = "args.customer" }] }
+"""
+BLOCK_PROPOSALS = 100
+TARGET_SECONDS = 0.5
 HOUR_MS = 60 * MINUTE_MS
 
 
@@ -70,6 +99,16 @@ class Bench:
     share: float
     """The length of this history relative to the longer one."""
     end_ms: int
+    stack: AsyncExitStack
+
+    @cached_property
+    def visitor(self) -> Visitor:
+        """An operator at a console of this cluster. The first use makes calls through a sidecar, and starts it."""
+        make_calls(self)
+        config = ClientConfig.from_directory(self.cluster.directory)
+        visitor = self.stack.enter_context(served_console(config, self.cluster.ids[0])).visitor()
+        until(lambda: 'class="count"' in visitor.request("/grants").text, "the console has read the open proposals")
+        return visitor
 
     @property
     def start_ms(self) -> int:
@@ -152,26 +191,7 @@ async def counts(bench: Bench) -> AsyncIterator[Operation]:
     yield lambda: count_calls(bench.client, bench.end_ms - HOUR_MS, bench.end_ms, 60)
 
 
-async def place_holds(bench: Bench) -> None:
-    """Quarantine or restrict some agents, unless an earlier case did. Only one of them is terminated."""
-    if (await list_agents(bench.client, AgentFilter(status=AgentStatus.TERMINATED))).agents:
-        return
-    slots = asyncio.Semaphore(12)
-
-    async def place(action: str, name: str) -> None:
-        async with slots:
-            evidence = {"reason": "It is part of a benchmark."}
-            deny = ["send_*"] * (action == "restrict")
-            await bench.client.propose(action, name, evidence, deny=deny, wait_for_decision=True)
-
-    actions = ("quarantine", "restrict")
-    await asyncio.gather(*(place(actions[n % 2], f"agent-{2 * n}") for n in range(bench.scaled(HELD_AGENTS))))
-    await place("terminate", RARE_AGENT)
-
-
-async def page_of_agents(bench: Bench, selection: AgentFilter, count: int = AGENT_PAGE_SIZE) -> Operation:
-    await place_holds(bench)
-
+def page_of_agents(bench: Bench, selection: AgentFilter, count: int = AGENT_PAGE_SIZE) -> Operation:
     async def read() -> None:
         page = await list_agents(bench.client, selection, limit=AGENT_PAGE_SIZE, is_folded=True)
         assert len(page.agents) == count, (len(page.agents), page.problems)
@@ -181,70 +201,113 @@ async def page_of_agents(bench: Bench, selection: AgentFilter, count: int = AGEN
 
 @case("agents: first page, all held")
 async def first_agents(bench: Bench) -> AsyncIterator[Operation]:
-    yield await page_of_agents(bench, AgentFilter())
+    yield page_of_agents(bench, AgentFilter())
 
 
 @case("agents: active only")
 async def active_agents(bench: Bench) -> AsyncIterator[Operation]:
-    yield await page_of_agents(bench, AgentFilter(status=AgentStatus.ACTIVE))
+    yield page_of_agents(bench, AgentFilter(status=AgentStatus.ACTIVE))
 
 
 @case("agents: the only terminated one")
 async def terminated_agents(bench: Bench) -> AsyncIterator[Operation]:
-    yield await page_of_agents(bench, AgentFilter(status=AgentStatus.TERMINATED), 1)
+    yield page_of_agents(bench, AgentFilter(status=AgentStatus.TERMINATED), 1)
 
 
 @case("agents: search by name")
 async def named_agents(bench: Bench) -> AsyncIterator[Operation]:
-    yield await page_of_agents(bench, AgentFilter(RARE_AGENT), 1)
+    yield page_of_agents(bench, AgentFilter(RARE_AGENT), 1)
 
 
 @case("agents: details of one")
 async def one_agent(bench: Bench) -> AsyncIterator[Operation]:
-    await place_holds(bench)
     yield lambda: get_agent(bench.client, RARE_AGENT)
 
 
-def request_approvals(bench: Bench) -> str:
-    """Leave calls pending, unless an earlier case did, and return the ID of the newest."""
-    with bench.cluster.client() as client:
-        if client.summary().open == 0:
-            client.propose("restrict", "clerk", review=["*"], wait_for_decision=True)
-            bench.cluster.settle()
-            bench.cluster.start_gate()
-            # Even the short history fills a page of the Inbox.
-            count = max(bench.scaled(PENDING_CALLS), INBOX_PAGE_SIZE)
-            with ThreadPoolExecutor(8) as threads:
-                list(threads.map(partial(request_approval, bench.cluster.permits()), range(count)))
-            until(lambda: client.summary().open == count)
-        return f"prop-{client.summary().total_proposals:04d}"
+def make_calls(bench: Bench) -> None:
+    """Leave calls pending, and let others count toward a limit."""
+    bench.cluster.start_gate()
+    permits = bench.cluster.permits()
+
+    def call(tool: str, argument: str, value: object) -> None:
+        with suppress(PermitPendingError):
+            permits.permit("clerk", tool, {argument: value}, idempotency_key=str(value), wait=False)
+
+    # Even the short history fills a page of the Inbox.
+    amounts = range(max(bench.scaled(PENDING_CALLS), INBOX_PAGE_SIZE))
+    with bench.cluster.client() as client, ThreadPoolExecutor(8) as threads:
+        expected = client.summary().open + len(amounts)
+        list(
+            threads.map(partial(call, "refund", "customer"), map("customer-{}".format, range(bench.scaled(CUSTOMERS))))
+        )
+        list(threads.map(partial(call, "transfer_funds", "amount"), amounts))
+        until(lambda: client.summary().open == expected)
 
 
-def request_approval(permits: PermitClient, number: int) -> None:
-    with suppress(PermitPendingError):
-        permits.permit("clerk", "transfer_funds", {"amount": number}, idempotency_key=str(number), wait=False)
+async def console_page(path: str, expected: str, bench: Bench) -> AsyncIterator[Operation]:
+    """Fetch a page over HTTP from a console. The page must contain `expected`, so that an error cannot look fast."""
+    visitor = await asyncio.to_thread(lambda: bench.visitor)
+    newest = f"prop-{(await bench.client.summary()).total_proposals:04d}"
+    url = path.format(call=newest, today=datetime.now(UTC).date())
+
+    def read() -> None:
+        response = visitor.request(url)
+        assert (response.status, expected in response.text) == (200, True), (url, response.status, response.text)
+
+    yield lambda: asyncio.to_thread(read)
 
 
-async def console_page(path: str, bench: Bench) -> AsyncIterator[Operation]:
-    """Fetch a page over HTTP from a console."""
-    await place_holds(bench)
-    newest = await asyncio.to_thread(request_approvals, bench)
-    with served_console(ClientConfig.from_directory(bench.cluster.directory)) as served:
-        visitor = served.visitor()
-        await asyncio.to_thread(until, lambda: "transfer_funds(amount=" in visitor.request("/").text)
+CONSOLE_PAGES = {
+    "/": "",
+    "/?call={call}": "transfer_funds",
+    "/proposals/{call}": "transfer_funds",
+    "/proposals/prop-0001": "agent-0",
+    "/agents": "agent-",
+    "/agents?name=rare": RARE_AGENT,
+    "/agent?name=clerk": "transfer_funds",
+    "/agent?name=agent-0": "prop-0001",
+    "/activity": "clerk",
+    "/activity?outcome=denied": "tool_",
+    "/activity?q=customer-1": "customer-1",
+    "/activity?q=nowhere": "",
+    "/grants": "supplier-",
+    "/grants?q=supplier-0@": "supplier-0@example.com",
+    "/limits": "customer-",
+    "/limits?q=customer-1": "refund",
+    "/cluster": "node-4",
+    "/audit": "prop-",
+    "/audit?q=order-00000": "prop-0001",
+    "/audit?q=nowhere": "",
+    "/audit/decisions.csv?q=order-00000": "prop-0001",
+    "/audit/entries": "",
+    "/audit/verification": "",
+    "/search?q=order-00000": "prop-0001",
+    "/search?q=PROP-0002": "",
+    "/search?q=agent-1": "agent-1",
+    "/search?q=node-2": "prop-",
+    "/search?q={today}": "prop-",
+    "/search?q=nowhere": "",
+}
+"""The pages and searches, each with a text that it shows. The oldest proposal has the order 00000 in its evidence."""
 
-        def read() -> None:
-            response = visitor.request(path.format(newest))
-            assert response.status == 200, response.text
-
-        yield lambda: asyncio.to_thread(read)
+for console_path, console_text in CONSOLE_PAGES.items():
+    case(f"console: {console_path}")(partial(console_page, console_path, console_text))
 
 
-for console_path in (
-    *("/", "/proposals/{}", "/agents", "/agent?name=clerk", "/activity", "/activity?outcome=denied"),
-    *("/grants", "/limits", "/cluster", "/audit"),
-):
-    case(f"console: {console_path.format('ID')}")(partial(console_page, console_path))
+@case("console: / while proposals arrive")
+async def busy_inbox(bench: Bench) -> AsyncIterator[Operation]:
+    """Each proposal makes the console read the open ones again. This case is last, because it adds to the history."""
+
+    async def propose() -> None:
+        while True:
+            await bench.client.propose("escalate", "clerk")
+            await asyncio.sleep(0.5)
+
+    async with CASES["console: /"](bench) as read:
+        proposing = asyncio.create_task(propose())
+        yield read
+        assert not proposing.done(), proposing.exception()
+        await cancel_all([proposing])
 
 
 # The history
@@ -259,12 +322,45 @@ def calls_of(size: int, agents: int, end_ms: int) -> Iterator[tuple[int, str, Ve
         yield end_ms - (size - index) * CALL_INTERVAL_MS, agent, value
 
 
-def fill(cluster: Cluster, size: int, agents: int, end_ms: int) -> None:
-    """Give every voter of a stopped cluster the same verdict log, with one segment per minute."""
-    first, *others = (NodeDirectory(cluster.node_dir(node)).data / LOG_FILE for node in cluster.ids)
-    write_log(first, size, agents, end_ms)
-    for path in others:
-        shutil.copy(first, path)
+def fill(cluster: Cluster, verdicts: Path, share: float, open_proposals: int) -> None:
+    """Give every voter of a stopped cluster the same verdict log and the same audit log."""
+    ledger = cluster.directory / "ledger.db"
+    keys = {node: SigningKey.load(NodeDirectory(cluster.node_dir(node)).signing_key) for node in cluster.ids}
+    Store.create(ledger, cluster.genesis)
+    with closing(Store.open(ledger, cluster.genesis)) as store:
+        write_proposals(LedgerBuilder(genesis=cluster.genesis, keys=keys, store=store), share, open_proposals)
+    for node_dir in (NodeDirectory(cluster.node_dir(node)) for node in cluster.ids):
+        shutil.copy(ledger, node_dir.ledger)
+        shutil.copy(verdicts, node_dir.data / LOG_FILE)
+
+
+def write_proposals(ledger: LedgerBuilder, share: float, open_proposals: int) -> None:
+    """Commit the holds, the grants and the open proposals with the voters' keys, which is quicker than asking nodes."""
+    voters = ledger.epoch.ids
+    proposers = cycle(voters)
+
+    def commit(propose: Callable[..., Proposal], count: int, approving: Sequence[str] = voters) -> None:
+        for start in range(0, count, BLOCK_PROPOSALS):
+            by = next(proposers)
+            proposals = [propose(number, by) for number in range(start, min(start + BLOCK_PROPOSALS, count))]
+            votes = [Vote(proposal.digest, "approve") for proposal in proposals]
+            ledger.block(ledger.batch(*proposals), *(ledger.ballot(voter, *votes) for voter in approving))
+
+    def hold(number: int, by: str, prefix: str = "agent") -> Proposal:
+        evidence = {"summary": "It sent the same invoice twice.", "order": f"order-{number:05}", "score": 0.97}
+        return ledger.proposal(("quarantine", "restrict")[number % 2], f"{prefix}-{number}", by=by, evidence=evidence)
+
+    def grant(number: int, by: str) -> Proposal:
+        return ledger.grant(by=by, life_ms=24 * HOUR_MS, agent="buyer", value=f'"supplier-{number}@example.com"')
+
+    ledger.now_ms = host_time_ms()
+    commit(hold, round(HELD_AGENTS * share))
+    ledger.decide("terminate", RARE_AGENT, by=voters[0])
+    commit(grant, round(GRANTS * share))
+    commit(partial(hold, prefix="suspect"), round(open_proposals * share), voters[1:2])
+    # A new epoch lets a voter start on the database without a record of what it has signed.
+    ledger.change(UpdateRules(replace(ledger.epoch.rules, evidence_retention_days=7)))
+    ledger.store.write(Write(hard_state={"signed": encode(SafetyState(ledger.epoch.number))}))
 
 
 def write_log(path: Path, size: int, agents: int, end_ms: int, argument_bytes: int = 200) -> None:
@@ -302,26 +398,53 @@ async def compare(name: str, benches: list[Bench], rounds: int) -> None:
     async with AsyncExitStack() as stack:
         operations = [await stack.enter_async_context(CASES[name](bench)) for bench in benches]
         samples: list[list[float]] = [[] for _ in benches]
-        for _ in range(rounds + 1):
+        for _ in range((1 if ".csv" in name else rounds) + 1):  # An export replays the whole audit log.
             for operation, seconds in zip(operations, samples, strict=True):
                 started = time.perf_counter()
                 await operation()
                 seconds.append(time.perf_counter() - started)
     small, large = (seconds[1:] for seconds in samples)  # The first round opens connections.
     ratio = median(slow / fast for fast, slow in zip(small, large, strict=True))
-    print(f"{name:<36}{1000 * median(small):>9.1f} ms{1000 * median(large):>9.1f} ms{ratio:>8.2f}", flush=True)
+    times = "".join(f"{1000 * seconds:>9.1f} ms" for seconds in (median(small), median(large)))
+    mark = "  SLOW" if median(large) > TARGET_SECONDS and ratio > 2 else ""
+    print(f"{name:<40}{times}{ratio:>8.2f}{1000 * samples[1][0]:>9.0f} ms{mark}", flush=True)
 
 
-async def measure(clusters: list[tuple[Cluster, int]], end_ms: int, options: argparse.Namespace) -> None:
+async def measure(clusters: dict[int, Cluster], end_ms: int, names: list[str], rounds: int) -> None:
     async with AsyncExitStack() as stack:
         benches = []
-        for cluster, size in clusters:
+        for size, cluster in clusters.items():
             client = await stack.enter_async_context(AsyncClient.from_directory(cluster.directory))
-            benches.append(Bench(cluster, client, size, size / options.large, end_ms))
-        print(f"{'verdicts per voter':<36}{options.small:>12,}{options.large:>12,}{'ratio':>8}")
-        for name in CASES:
-            if options.only in name:
-                await compare(name, benches, options.rounds)
+            benches.append(Bench(cluster, client, size, size / max(clusters), end_ms, stack))
+        for name in names:
+            await compare(name, benches, rounds)
+
+
+def run(directory: Path, options: argparse.Namespace) -> None:
+    end_ms = host_time_ms() - MINUTE_MS
+    shares = {size: size / options.large for size in (options.small, options.large)}
+    for size, share in shares.items():
+        write_log(directory / f"{size}.db", size, max(round(options.agents * share), 1), end_ms)
+    (directory / "policy.toml").write_text(POLICY)
+    policy = PolicySettings(PolicyKind.FILE, str(directory / "policy.toml"))
+    for count in options.open:
+        names = [name for name in CASES if options.only in name and (not count or name.startswith("console"))]
+        if not names:
+            continue
+        with ExitStack() as stack:
+            clusters = {}
+            for size, share in shares.items():
+                provisioned = provisioned_cluster(
+                    directory / f"{count}-{size}", start=False, policy=policy, rules=RULES
+                )
+                clusters[size] = stack.enter_context(provisioned)
+                fill(clusters[size], directory / f"{size}.db", share, count)
+                clusters[size].start()
+            print()
+            for title, largest in ("verdicts", options.large), ("holds", HELD_AGENTS), ("open proposals", count):
+                sizes = "".join(f"{round(largest * share):>12,}" for share in shares.values())
+                print(f"{title:<40}{sizes}" + f"{'ratio':>8}{'first':>12}" * title.startswith("open"))
+            asyncio.run(measure(clusters, end_ms, names, options.rounds))
 
 
 def main() -> None:
@@ -329,6 +452,7 @@ def main() -> None:
     parser.add_argument("--small", type=int, default=10_000, help="verdicts in the short history")
     parser.add_argument("--large", type=int, default=1_000_000, help="verdicts in the long history")
     parser.add_argument("--agents", type=int, default=10_000, help="agents in the long history")
+    parser.add_argument("--open", type=int, nargs="+", default=[0, 3000], help="open proposals, one run for each")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--only", default="", help="run only the cases whose name contains this text")
     parser.add_argument("--sizes", action="store_true", help="print only the disk space of a verdict")
@@ -336,16 +460,8 @@ def main() -> None:
     if options.sizes:
         print_sizes(options.small)
         return
-    end_ms = host_time_ms() - MINUTE_MS
-    with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
-        clusters = []
-        for name, size in (("small", options.small), ("large", options.large)):
-            provisioned = provisioned_cluster(Path(directory) / name, start=False, approving=True, rules=RULES)
-            cluster = stack.enter_context(provisioned)
-            fill(cluster, size, max(options.agents * size // options.large, 1), end_ms)
-            cluster.start()
-            clusters.append((cluster, size))
-        asyncio.run(measure(clusters, end_ms, options))
+    with tempfile.TemporaryDirectory() as directory:
+        run(Path(directory), options)
 
 
 if __name__ == "__main__":
