@@ -115,11 +115,12 @@ def test_console_accepts_votes_by_mouse_and_by_keyboard(
         expect(page.get_by_role("status").get_by_role("listitem").nth(2)).to_contain_text("Approved")
         expect(page.get_by_role("main")).to_contain_text("The owners confirmed that there was no restart.")
         expect(page.get_by_role("main")).to_contain_text("No job was restarted.")
-        expect(page.get_by_role("button")).to_have_count(0)
+        expect(page.get_by_role("main").get_by_role("button")).to_have_count(0)
     with cluster.client() as client:
         cluster.report_execution(client.get_proposal(proposal_id))
     for page in (first, second):
         expect(page.get_by_role("status").get_by_role("listitem").nth(3)).to_contain_text("yes, reported by fence-1")
+        expect(page.locator("#decided")).to_contain_text("fence-1 reported succeeded")
 
 
 def test_operator_who_reads_too_long_still_votes_and_learns_that_it_did_not_count(cluster, consoles, sign_in_at):

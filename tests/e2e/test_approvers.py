@@ -98,7 +98,7 @@ def test_one_console_and_the_requester_cannot_meet_a_rule(make_cluster: MakeClus
             client.submit_statement(encode(phones[name].approval(proposal.digest)))
         cluster.settle()
         shown = " ".join(cluster.acp("show", proposal.id).out.split())
-        assert "1 approval from group oncall (@carl), to cover 2 trust domains" in shown
+        assert "1 more approval from group oncall (@carl), to cover 2 trust domains" in shown
         assert "the approval of @dora does not count" in shown
         client.submit_statement(encode(phones["carl"].approval(proposal.digest)))
         decided = until(lambda: (latest := client.get_proposal(proposal.id)).approved and latest)

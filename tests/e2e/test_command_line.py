@@ -193,4 +193,4 @@ def test_propose_with_wait_and_no_votes_ends_without_quorum(running: Path) -> No
         "propose", "restrict", "agent-7", "--deny", "shell", "--wait", "--window", "0.5", "--json", directory=running
     )
     assert (late.code, late.json["decision"]) == (ExitCode.OK, "no_quorum")
-    assert re.search(r"prop-\d+ needs 3 more votes, 2 of them approving, from .*; it expires in ", late.err)
+    assert re.search(r"prop-\d+ needs 3 more approvals from .*; it expires in ", late.err)

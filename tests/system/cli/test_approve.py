@@ -130,7 +130,7 @@ def test_grant_by_two_approvers_is_one_proposal_that_one_revokes(
     for outsider in (), device(cluster, "carl"):
         assert cluster.acp("approve", call, "--until", "30d", *outsider).code == ExitCode.USAGE
     first = cluster.acp("approve", call, "--until", "30d", *device(cluster, "anna"), "--json")
-    assert "1 more approval from @bob" in first.err
+    assert "1 more approval from group leads (@bob)" in first.err
     grant = first.json["grants"][0]["id"]
     if is_asked:
         assert grant in converse(cluster, ("approve", call, *device(cluster, "bob")), "y", "y")

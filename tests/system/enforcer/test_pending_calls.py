@@ -165,7 +165,7 @@ def test_approver_sees_why_a_call_needs_review_and_vetoes_it_with_a_reason(clust
         call = pending(cluster, permits, agent)
         shown = " ".join(cluster.acp("show", call.id).out.split())
         assert shown.count("review rule: always") >= 3
-        assert f"decides for {', '.join(cluster.ids)}:" in shown
+        assert f"decides for {', '.join(cluster.ids)}." in shown
         assert "--device" in cluster.acp("proposal", "list", "--open").err
         client.submit_statement(encode(phones(cluster)[1].approval(call.digest, "reject", reason="wrong invoice")))
         with pytest.raises(PermitDeniedError, match="@bob: wrong invoice") as raised:
