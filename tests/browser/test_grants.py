@@ -53,8 +53,8 @@ def test_granted_value_needs_no_review_until_it_is_revoked(dev: Office, page: Pa
     page.get_by_role("button", name="Yes, revoke").click()
     expect(page.locator("#decided")).to_contain_text("was revoked")
     dev.decide(conversation.pending("send_email", to="lee@example.org", body="Three"), "reject")
-    page.goto(f"{dev.url}/agent?name=mail-bot")
-    expect(page.locator(".lately li").filter(has_text="grant to=")).to_contain_text("No longer in force")
+    page.goto(f"{dev.url}/audit?agent=mail-bot")
+    expect(page.locator("main li").filter(has_text="grant to=")).to_contain_text("No longer in force")
 
 
 def test_only_the_selected_value_is_granted_also_without_javascript(dev: Office, open_page: Any) -> None:

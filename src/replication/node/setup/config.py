@@ -131,7 +131,8 @@ class PermitSettings:
     log_arguments: bool = True
     """Whether the verdict log keeps each call's conversation ID and up to 2 KiB of its masked arguments.
 
-    Every role except `enforcer` can read them. Findings, which quote single values, are kept in either case.
+    It then also keeps the masked values of `per` in limits. Every role except `enforcer` can read all of these.
+    Findings, which quote single values, are kept in either case.
     """
     record: bool = False
     """Whether the node saves tool calls and their transcripts in its `recordings` directory, for `acp eval`.

@@ -10,7 +10,8 @@ has been erased. These functions read the database, so a handler calls them insi
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 
 from replication._util.grouping import group_by_key
@@ -19,6 +20,7 @@ from replication.api.messages.tool_calls.reviews import GrantInfo, GrantOffer, V
 from replication.consensus.model import VoteValue
 from replication.node.storage.store import Store
 from replication.protocol.ledger.state import OpenProposal
+from replication.protocol.ledger.tool_calls.grant_table import ApprovedGrant
 from replication.protocol.schema.tool_calls.commands import PendingCall
 from replication.protocol.schema.tool_calls.grants import Grant, GrantScope, grantable_value
 
@@ -33,10 +35,12 @@ def grant_info(store: Store, number: int, agent: str, scope: GrantScope) -> Gran
     return GrantInfo(format_proposal_id(number), Grant.of(agent, scope, evidence))
 
 
-def grants_after(store: Store, now_ms: int, after: int, count: int) -> list[tuple[int, GrantInfo]]:
-    """Return up to `count` grants in force whose proposal numbers are above `after`, each with that number."""
+def grants_after(
+    store: Store, now_ms: int, after: int, count: int, is_wanted: Callable[[ApprovedGrant], bool] | None = None
+) -> list[tuple[int, GrantInfo]]:
+    """Return up to `count` wanted grants in force whose proposal numbers are above `after`, each with that number."""
     grants = store.state.grants.at(now_ms).by_number
-    chosen = [grants[number] for number in sorted(grants) if number > after][:count]
+    chosen = islice(filter(is_wanted, (grants[number] for number in sorted(grants) if number > after)), count)
     return [(item.number, grant_info(store, item.number, item.agent, item.scope)) for item in chosen]
 
 

@@ -8,7 +8,6 @@ reached the voters, so it does not appear.
 from __future__ import annotations
 
 import asyncio
-import itertools
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -42,7 +41,10 @@ __all__ = [
 ]
 
 MAX_FETCHES: Final = 4
-"""The number of pages that `list_calls` reads from each voter before it returns a short page."""
+"""The number of pages that `list_calls` reads from each voter before it returns a short page.
+
+A search for words that takes all the time that the nodes allow for one request counts as much as all of them.
+"""
 
 MAX_LONE_FETCHES: Final = 50
 """The number of pages that `latest_calls` reads while at most f voters have more, since they could go on forever."""
@@ -133,15 +135,16 @@ async def _read_page(
     reader = CallReader(VoterPanel(client), selection, state)
     items = list[ReportedCall]()
     remaining = limit
-    lone_fetches = 0
-    for fetches in itertools.count(1):
-        await reader.fetch(min(limit + 1, SCAN_SIZE) if fetches == 1 else SCAN_SIZE)
+    fetches = lone_fetches = 0
+    while True:
+        await reader.fetch(SCAN_SIZE if fetches else min(limit + 1, SCAN_SIZE))
         for item, counts in reader.merge():
             items.append(item)
             remaining -= counts
             if not remaining:
                 break
         lone_fetches += bool(reader.lone_sources)
+        fetches += MAX_FETCHES if selection.search and reader.has_spent_budget else 1
         if not remaining or not reader.has_more or fetches >= max_fetches or lone_fetches >= MAX_LONE_FETCHES:
             break
     items.sort(key=lambda item: item.order, reverse=True)

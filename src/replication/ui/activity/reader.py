@@ -136,6 +136,11 @@ class CallReader:
         return at_least((page.retention_ms for page in self.pages.values()), self._panel.max_faulty)
 
     @property
+    def has_spent_budget(self) -> bool:
+        """Whether a correct voter has ended the last `fetch` early, because it had examined too many verdicts."""
+        return self._exceeds_tolerance(sum(bool(page.reached_ms) for page in self.pages.values()))
+
+    @property
     def reached_ms(self) -> int:
         """The time back to which the logs that continue have been searched, or 0 if too few of them do."""
         pages = (page for page in self.pages.values() if page.has_more)

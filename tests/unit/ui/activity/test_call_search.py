@@ -123,7 +123,7 @@ def test_faulty_voter_beside_a_lagging_one_cannot_hide_a_match(voters: LoggedVot
 def test_search_that_stops_early_says_how_far_it_has_looked(
     voters: LoggedVoters, monkeypatch: pytest.MonkeyPatch, without_search: tuple[str, ...]
 ) -> None:
-    monkeypatch.setattr(verdict_search, "MAX_SEARCH_STEPS", 2)
+    monkeypatch.setattr(verdict_search, "MAX_SEARCH_STEPS", 6)
     voters.without_search.update(without_search)
     wanted, started_ms = voters.call(tool="rare"), voters.now_ms
     for _ in range(20):

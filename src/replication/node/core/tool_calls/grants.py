@@ -50,6 +50,10 @@ class GrantIndex:
                 grant = self._grants[item.number] = Grant.of(item.agent, item.scope, bytes(disclosure.evidence))
                 self._numbers.setdefault(grant.key, []).append(item.number)
 
+    def get(self, number: int) -> Grant | None:
+        """Return the grant of a proposal, or None if it is not in force or this node lacks its value."""
+        return self._grants.get(number)
+
     def apply(self, states: Sequence[State], request: PermitRequest, evaluation: Evaluation, now_ms: int) -> Evaluation:
         """Apply the grants to the evaluation of a request. The caller must sign before it processes other input.
 

@@ -6,6 +6,7 @@ import json
 from functools import partial
 
 from agent_consensus.formats.names import AGENT_FORM, is_agent
+from replication._util.limits import format_proposal_id
 from replication._util.search import Search
 from replication._util.times import host_time_ms
 from replication.api.call_search import grant_matches
@@ -15,6 +16,7 @@ from replication.api.messages.tool_calls.grants import (
     ProposeGrantRequest,
     RevokeGrantRequest,
 )
+from replication.api.messages.tool_calls.reviews import GrantInfo
 from replication.api.messages.voting import ProposalInfo
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.paging import read_page
@@ -27,6 +29,7 @@ from replication.node.runtime.status import RpcReason, field_error
 from replication.node.storage.store import Store
 from replication.node.tool_calls.responses import grants_after, grants_in_force, proposed_grants
 from replication.protocol.ledger.results import Reason
+from replication.protocol.ledger.tool_calls.grant_table import ApprovedGrant
 from replication.protocol.ledger.tool_calls.grants import grant_proposal
 from replication.protocol.schema.commands import Revoke
 from replication.protocol.schema.genesis import Genesis
@@ -89,14 +92,19 @@ class GrantService:
 
     async def list_grants(self, request: ListGrantsRequest, _caller: Caller) -> GrantPage:
         """Return a page of the grants in force."""
+        is_wanted = partial(self._matches, Search.parse(request.words)) if request.words else None
         items, next_cursor = await read_page(
             self._driver,
             request.after,
             request.page_size,
-            lambda store, after, count: grants_after(store, host_time_ms(), after, count),
-            partial(grant_matches, Search.parse(request.words)) if request.words else None,
+            lambda store, after, count: grants_after(store, host_time_ms(), after, count, is_wanted),
         )
         return GrantPage(items, next_cursor)
+
+    def _matches(self, search: Search, item: ApprovedGrant) -> bool:
+        """Return whether a search finds a grant, without reading the database."""
+        grant = self._core.grants.get(item.number) or Grant.of(item.agent, item.scope, None)
+        return grant_matches(search, GrantInfo(format_proposal_id(item.number), grant))
 
 
 def _identical_grant(store: Store, grant: Grant) -> str:

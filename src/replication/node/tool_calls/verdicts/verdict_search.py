@@ -23,7 +23,7 @@ from agent_consensus.formats.canonical import MAX_INTEGER
 from agent_consensus.formats.names import EVERY_TARGET, covers
 from replication._util.codec import decode, encode
 from replication._util.paths import require_exclusive
-from replication._util.search import Search, fold
+from replication._util.search import Search
 from replication._util.sqlite import connect_existing
 from replication.api.call_search import call_matches
 from replication.node.tool_calls.verdicts.verdict_index import (
@@ -52,6 +52,8 @@ MAX_SEARCH_STEPS: Final = 20_000
 
 MAX_TIME_SCAN_ROWS: Final = 100_000
 """The number of rows that a search skips by their times in one statement, within about 0.02 s."""
+
+_MINUTE: Final = len("2000-01-31 23:59")
 
 _NEAREST_ROW: Final = {
     True: "SELECT min(first) FROM verdicts WHERE first >= ?",
@@ -212,9 +214,9 @@ class _IndexSearch:
         )
         self._groups = [group for group in groups if group]
         """A row can match only if it has a term of each group."""
-        words = set(query.search.words).difference(map(fold, query.voters))
-        self._pieces = [piece for word in words for piece in re.split(r'["\\\x00-\x1f]', word)]
-        """The parts of the search that a matching record has as they are, without JSON's escapes."""
+        pieces = (piece for word in query.search.words for piece in re.split(r'["\\\x00-\x1f]', word))
+        self._coarse = Search("", tuple(pieces), query.search.ids, tuple(date[:_MINUTE] for date in query.search.dates))
+        """The search without JSON's escapes and without seconds, which finds at least every chunk with a match."""
 
     def page(self) -> tuple[list[StoredVerdict], int, bool]:
         """Return the verdicts, the position of the next page, and whether there is one."""
@@ -224,9 +226,9 @@ class _IndexSearch:
         row = low if query.is_forward else high
         while (start := self._seek(row)) is not None and low <= start <= high:
             # The rows of a chunk are not ordered by verdict, so the search reads the whole chunk.
-            chunk = "SELECT chunk, last, began_ms FROM verdicts WHERE first = ?"
-            first, last, began_ms = self._connection.execute(chunk, (start,)).fetchone()
-            verdicts += self._matches(first, last)
+            chunk = "SELECT chunk, last, began_ms, ended_ms FROM verdicts WHERE first = ?"
+            first, last, began_ms, ended_ms = self._connection.execute(chunk, (start,)).fetchone()
+            verdicts += self._matches(first, last, began_ms, ended_ms)
             if len(verdicts) >= query.limit:
                 del verdicts[query.limit :]
                 return verdicts, verdicts[-1].verdict.number + query.is_forward, True
@@ -292,11 +294,16 @@ class _IndexSearch:
                 return row
         return None
 
-    def _matches(self, first: int, last: int) -> list[StoredVerdict]:
+    def _matches(self, first: int, last: int, began_ms: int, ended_ms: int) -> list[StoredVerdict]:
         """Return the matching verdicts of one chunk, in the order of the search."""
         rows = self._connection.execute(self._select_rows(), (first, last, PROBES))
         records = [record for (records,) in rows for record in records.splitlines()]
         self._steps += len(records)
+        if self._query.search:
+            text = b"\n".join(records).decode()
+            proposals = (name for request, name in self._query.proposals.items() if request in text)
+            if not self._coarse.matches((text, *self._query.voters, *proposals), began_ms, ended_ms):
+                return []
         candidates = map(StoredVerdict.read, filter(self._may_match, records))
         return sorted(filter(self._is_match, candidates), key=lambda item: self._step * item.verdict.number)
 
@@ -321,8 +328,6 @@ class _IndexSearch:
 
     def _is_found(self, record: bytes) -> bool:
         query = self._query
-        if self._pieces and not all(map(fold(record.decode()).__contains__, self._pieces)):
-            return False
         verdict, details = verdict_of(record), details_of(record)
         is_objection = verdict.opinion in (VerdictValue.DENY, VerdictValue.REVIEW)
         labels = query.proposals.get(verdict.request, ""), *(query.voters if is_objection else ())

@@ -153,13 +153,15 @@ async def _page(console: Console, request: Request) -> Response:
             _read(console, query.selection, PAGE_SIZE, cursor, is_forward=query.is_forward), _counts(console, query)
         )
     except UsageError as error:
-        return render(status_code=400, hint=explain(error))
+        until = re.fullmatch(r"[0-9-]{10}T[0-9:]{5,8}", fields.get("until", ""))  # The field takes no other text.
+        return render(status_code=400, hint=explain(error), until=until[0] if until else "")
     # An agent can put spaces around the name of a tool or a conversation, so the exact name is tried first.
     trimmed = {name: value.strip() for name, value in fields.items()}
     if not found.items and not cursor and trimmed != fields:
         return console.redirect("/activity", **trimmed)
     return render(
         hint="",
+        until=moment(query.selection.until_ms, "%Y-%m-%dT%H:%M:%S") if query.selection.until_ms else "",
         query=query,
         found=found,
         arguments_off=ARGUMENTS_OFF,

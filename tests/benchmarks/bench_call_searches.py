@@ -1,0 +1,91 @@
+"""Times the Activity, Limits and Grants pages and their searches on a real cluster.
+
+Usage: `python -m tests.benchmarks.bench_call_searches [--calls N] [--grants N] [--rounds N]`
+
+Each call is for another customer, so the limit has as many totals as there are calls. A cluster holds 4,096 grants.
+"""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+from tests.support.enforcer.permits import bank_cluster
+from tests.support.real_cluster import Cluster, until
+from tests.support.ui.served_console import served_console
+
+from agent_consensus import PermitClient
+from replication._util.limits import DAY_MS
+from replication._util.times import host_time_ms
+from replication.api.client import Client, ClientConfig
+from replication.protocol.ledger.tool_calls.grant_table import MAX_GRANTS, MAX_GRANTS_PER_AGENT
+from replication.protocol.schema.tool_calls.grants import Grant
+
+POLICY = """\
+[tools]
+"*".skip = ["origin"]
+refund.limit = { sum = "args.amount", max = 1000, per = "args.customer", window = "24h" }
+"""
+PAUSE_SECONDS = 1.0
+"""The time between two requests, in which the console's share of each node's processor time recovers."""
+
+PAGES = {
+    "/activity": "refund",
+    "/activity?outcome=allowed": "refund",
+    "/activity?q=customer-00000": "customer-00000",
+    "/activity?q=request": "No calls match",
+    "/activity?q=1999-01-01": "No calls match",
+    "/limits": "customer-",
+    "/limits?q=omer-00001": "customer-00001",
+    "/limits?q=customer": "customer-",
+    "/grants": "@example.org",
+    "/grants?q=person-00001": "person-00001@",
+}
+"""The pages, each with a text that it must contain."""
+
+
+def call(permits: PermitClient, number: int) -> None:
+    arguments = {"customer": f"customer-{number:05}", "amount": 1 + number % 900, "note": "x" * 150}
+    permits.permit(f"agent-{number % 20}", "refund", arguments)
+
+
+def grant(cluster: Cluster, client: Client, number: int) -> None:
+    agent, value = f"agent-{number // MAX_GRANTS_PER_AGENT}", f'"person-{number:05}@example.org"'
+    proposal = client.propose_grant(Grant(agent, "send", "to", value, host_time_ms() + DAY_MS), node="node-1")
+    for voter in cluster.ids[:3]:
+        until(lambda: client.summary(node=voter).total_proposals >= int(proposal.id[5:]))  # noqa: B023
+        client.vote(proposal.id, "approve", "checked", digest=proposal.digest, node=voter)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Time the searches of calls, limits and grants.")
+    parser.add_argument("--calls", type=int, default=10_000)
+    parser.add_argument("--grants", type=int, default=MAX_GRANTS)
+    parser.add_argument("--rounds", type=int, default=5)
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory, bank_cluster(Path(directory), 3600, POLICY) as cluster:
+        with ThreadPoolExecutor(32) as threads, cluster.client() as client:
+            list(threads.map(partial(call, cluster.permits()), range(options.calls)))
+            print(f"{options.calls:,} calls and totals", flush=True)
+            list(threads.map(partial(grant, cluster, client), range(options.grants)))
+            print(f"{options.grants:,} grants\n{'page':<32}{'median':>10}{'slowest':>10}", flush=True)
+        with served_console(ClientConfig.from_directory(cluster.directory)) as served:
+            visitor = served.visitor()
+            for path, expected in PAGES.items():
+                seconds = []
+                for _ in range(options.rounds):
+                    time.sleep(PAUSE_SECONDS)
+                    started = time.perf_counter()
+                    response = visitor.request(path)
+                    seconds.append(time.perf_counter() - started)
+                    assert expected in response.text, path
+                print(f"{path:<32}{1000 * median(seconds):>7.0f} ms{1000 * max(seconds):>7.0f} ms", flush=True)
+
+
+if __name__ == "__main__":
+    main()
