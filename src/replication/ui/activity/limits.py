@@ -65,7 +65,7 @@ class _Bound(NamedTuple):
         return cls(units_of(usage.max), usage.id, usage.exceeded)
 
 
-class _Signer(NamedTuple):
+class _FittingVerdict(NamedTuple):
     """A stand-in for a voter's verdict on a call that fits."""
 
     charges: frozenset[_Bound]
@@ -135,7 +135,7 @@ def combine_limits(
 
 def _binding(bounds: Mapping[str, frozenset[_Bound]], quorum: int, max_faulty: int) -> Collection[_Bound] | None:
     """Return the bounds of the most permissive quorum whose verdicts can be submitted, or None if there is none."""
-    claims: dict[str, Any] = {voter: _Signer(own) for voter, own in bounds.items()}
+    claims: dict[str, Any] = {voter: _FittingVerdict(own) for voter, own in bounds.items()}
     signers = agreeing(claims, max_faulty)
     for bound in sorted({bound for voter in signers for bound in bounds[voter]}):
         others = agreeing({voter: claims[voter] for voter in signers if bound not in bounds[voter]}, max_faulty)
