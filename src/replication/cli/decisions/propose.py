@@ -43,7 +43,6 @@ from replication.cli.common.options import (
 from replication.cli.common.output import CommandResult, is_stdout_terminal, note
 from replication.consensus.holds import BLOCKING_ACTIONS, HOLD_ACTIONS, RELEASE
 from replication.errors import CallerError, ReplicationError, UsageError
-from replication.ui.activity.releases import renew_restrictions
 from replication.ui.text.holds import name_notes, release_warnings, status_note, summarize
 from replication.ui.text.status import is_executed
 from replication.ui.text.votes import outlook
@@ -243,6 +242,8 @@ def _open_renewal(client: Client, target: str, seen: int, *, wait: bool) -> Prop
     Raises:
         CallerError: With `wait`, a renewal was not approved.
     """
+    from replication.ui.activity.releases import renew_restrictions
+
     source = client._client
     while renewal_ids := client._run(
         renew_restrictions(source.read, partial(source.propose, literal=True), target, seen)

@@ -20,7 +20,7 @@ from agent_consensus.formats.names import account_of
 from replication._util.limits import parse_proposal_id
 from replication.api.messages.agents import GetAgentRequest, HoldDetail, ListHoldsRequest
 from replication.api.messages.voting import ProposalInfo
-from replication.consensus.holds import BLOCKING_ACTIONS, RESTRICT, STATUS_ACTIONS
+from replication.consensus.holds import BLOCKING_ACTIONS, QUARANTINE, RESTRICT, STATUS_ACTIONS
 from replication.consensus.model import ProposalAction
 from replication.errors import ReplicationError
 from replication.policy.needs import plan_approvals
@@ -95,7 +95,7 @@ def stop_state(
 ) -> StopState:
     """Combine the holds on an agent and on its parents with the open proposals."""
     hold = blocking_hold(holds)
-    quarantines = [item for item in cache.open if (item.action, item.target) == (ProposalAction.QUARANTINE, agent)]
+    quarantines = [item for item in cache.open if item.target == agent and item.action == QUARANTINE]
     proposal = max(quarantines, key=lambda item: (_progress(item), item.is_stop), default=None)
     needed = None
     if proposal is not None:
