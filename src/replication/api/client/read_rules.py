@@ -201,5 +201,7 @@ RULES: Final[Mapping[type[Any], Compared | Uncompared]] = {
 
 def rule_for(request: object) -> Compared | Uncompared | None:
     """Return the rule for a request. Entries that come newest first have no evidence, and so are compared whole."""
+    if isinstance(request, ListProposalsRequest) and request.search:  # It depends on the evidence that a node has.
+        return Compared("items", _proposal_position, _proposals_end, is_replicated=False)
     is_backward = isinstance(request, ListEntriesRequest) and request.before
     return _WHOLE_UNTIL_ARCHIVED if is_backward else RULES.get(type(request))

@@ -65,9 +65,10 @@ async def _find(console: Console, search: Search, limit: int) -> _FoundProposals
     cache = console.cache
     request = ListProposalsRequest(page_size=limit, before=NEWEST, search=search.text)
     # The open ones are read first, so that a proposal which is decided meanwhile is in one of the two lists.
-    pending = await find_proposals(
-        cache, structs.replace(request, status=ProposalStatus.OPEN, page_size=INBOX_PAGE_SIZE)
+    pending, entries = await asyncio.gather(
+        find_proposals(cache, structs.replace(request, status=ProposalStatus.OPEN, page_size=INBOX_PAGE_SIZE)),
+        cache.ask(ListEntriesRequest(0, 1, "", 1)),
     )
-    decided, entries = await asyncio.gather(find_proposals(cache, request), cache.ask(ListEntriesRequest(0, 1, "", 1)))
+    decided = await find_proposals(cache, request)
     items = await cache.with_calls(list({item.id: item for item in (*pending.items, *decided.items)}.values()))
     return _FoundProposals(items, bool(pending.next), bool(decided.next), bool(entries.archived_size))
