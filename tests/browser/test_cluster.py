@@ -176,7 +176,7 @@ def test_pages_with_crashed_and_restarted_voters_show_one_state_at_a_time(
     expect(page.locator("#summary")).to_contain_text("No quorum")
     expect(page.locator("#summary")).to_contain_text("Unavailable")
     expect(activity.locator("#calls > details").first).to_contain_text("Reported only by node-1")
-    check_page(page)
+    check_page(visit("/cluster"))  # The check ends a page's live updates.
     agents = visit("/agents")
     expect(agents.locator("#unverified")).to_be_visible()
     check_page(agents)

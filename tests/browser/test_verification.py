@@ -69,6 +69,7 @@ def test_node_that_exits_with_a_damaged_log_is_named_on_its_host_until_it_is_rep
     page: Page, cluster: Cluster, check_page: Callable[..., None]
 ) -> None:
     data = cluster.node_dir("node-1") / "data"
+    page.get_by_role("link", name="Verification").click()
     cluster.stop("node-1")
     with closing(sqlite3.connect(data / "ledger.db")) as database, database:
         database.execute("UPDATE entries SET line = CAST(replace(line, 'approve', 'abstain') AS BLOB)")
@@ -81,7 +82,8 @@ def test_node_that_exits_with_a_damaged_log_is_named_on_its_host_until_it_is_rep
     page.get_by_role("link", name="Details and repair").click()
     expect(page.locator("#problems li", has_text="ledger.db is damaged")).to_contain_text("node-1")
     check_page(page)
-    assert "ledger.db is damaged" in cluster.acp("status").stdout
+    page.reload()  # The check has ended the live updates.
+    assert "ledger.db is damaged" in cluster.acp("status").out
 
     for name in "ledger.db", "ledger.db-wal":
         (data / name).unlink(missing_ok=True)

@@ -20,7 +20,7 @@ from replication.api.client.witnesses import confirmed
 from replication.api.messages.cluster import ClusterStatus, GetStatusRequest
 from replication.enforcer.errors import SourceError
 from replication.errors import DeadlineExceededError, OperatorError, ReplicationError, UnavailableError
-from replication.node.setup.directory import DAMAGE_FILE
+from replication.node.setup.directory import DAMAGE_FILE, NodeDirectory
 
 PROBE_TIMEOUT_SECONDS = 1.0
 MAX_NOTE_BYTES = 16_384
@@ -73,9 +73,10 @@ def noted_damage(config: ClientConfig, silent: Iterable[str]) -> dict[str, str]:
     """
     errors = {}
     for node in filter(config.sockets.__contains__, silent):
-        with suppress(OperatorError):
-            note = read_binary(config.sockets[node].with_name(DAMAGE_FILE), MAX_NOTE_BYTES)
-            errors[node] = note.decode(errors="replace")
+        note = config.sockets[node].with_name(DAMAGE_FILE)
+        with suppress(OperatorError, OSError):
+            if NodeDirectory(note.parents[1]).ledger.stat().st_mtime <= note.stat().st_mtime:  # Else it was restored.
+                errors[node] = read_binary(note, MAX_NOTE_BYTES).decode(errors="replace")
     return errors
 
 

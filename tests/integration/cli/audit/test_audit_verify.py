@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -298,7 +300,9 @@ def test_commands_name_a_stopped_nodes_damage_on_its_host_and_elsewhere_say_how_
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with FakeCluster(tmp_path / "cluster", nodes=1) as cluster:
-        (cluster.directory / "node-1" / "data" / DAMAGE_FILE).write_text("ledger.db is damaged: block 2.")
+        ledger = cluster.directory / "node-1" / "data" / "ledger.db"
+        ledger.touch()
+        ledger.with_name(DAMAGE_FILE).write_text("ledger.db is damaged: block 2.")
 
     def run(*command: str) -> tuple[int, str]:
         code = main([*command, "--dir", str(cluster.directory), "--timeout", "1"])
@@ -309,6 +313,8 @@ def test_commands_name_a_stopped_nodes_damage_on_its_host_and_elsewhere_say_how_
         assert (code, "ledger.db is damaged: block 2." in output) == (expected, True), output
     code, output = run("audit", "verify", "--role", "viewer")
     assert (code, "acp doctor on its host" in output, "block 2" in output) == (ExitCode.UNAVAILABLE, True, False)
+    os.utime(ledger, (0, time.time() + 1))  # A restore replaces the database, and leaves the note.
+    assert run("audit", "verify")[0] == ExitCode.UNAVAILABLE
 
 
 def test_audit_verify_names_no_proposal_that_only_one_node_reports(
