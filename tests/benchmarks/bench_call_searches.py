@@ -11,6 +11,7 @@ import argparse
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -20,6 +21,7 @@ from tests.support.real_cluster import Cluster, until
 from tests.support.ui.served_console import served_console
 
 from agent_consensus import PermitClient
+from agent_consensus.errors import PermitUnavailableError
 from replication._util.limits import DAY_MS
 from replication._util.times import host_time_ms
 from replication.api.client import Client, ClientConfig
@@ -31,6 +33,7 @@ POLICY = """\
 "*".skip = ["origin"]
 refund.limit = { sum = "args.amount", max = 1000, per = "args.customer", window = "24h" }
 """
+ATTEMPTS = 10
 PAUSE_SECONDS = 1.0
 """The time between two requests, in which the console's share of each node's processor time recovers."""
 
@@ -51,6 +54,10 @@ PAGES = {
 
 def call(permits: PermitClient, number: int) -> None:
     arguments = {"customer": f"customer-{number:05}", "amount": 1 + number % 900, "note": "x" * 150}
+    for _ in range(ATTEMPTS - 1):
+        with suppress(PermitUnavailableError):  # A busy machine can be too slow to count the call.
+            permits.permit(f"agent-{number % 20}", "refund", arguments)
+            return
     permits.permit(f"agent-{number % 20}", "refund", arguments)
 
 

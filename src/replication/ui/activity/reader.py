@@ -29,8 +29,8 @@ from typing import Final
 from agent_consensus.formats.canonical import MAX_INTEGER
 from replication._util.bounded import remember
 from replication._util.plural import pluralize
-from replication.api.call_search import call_matches
 from replication.api.client.witnesses import at_least
+from replication.api.messages.tool_calls.searches import call_matches
 from replication.api.messages.tool_calls.verdicts import CallKey, ListVerdictsRequest, VerdictPage
 from replication.enforcer.permits.objections import OBJECTIONS
 from replication.errors import ResponseError

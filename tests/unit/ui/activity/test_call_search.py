@@ -83,8 +83,8 @@ def test_search_finds_each_matching_call_once(voters: LoggedVoters, without_sear
     path = voters.call(arguments=arguments(path='C:\\Straße\\"x"'))
     named = voters.call(agent="crew/writer", tool="send_email", conversation="Ticket-9")
     reviewed = [voters.review(voters.call("rrra"), "pending") for _ in range(2)]
-    outvoted = [voters.call("aaad") for _ in range(3)]
-    host = voters.call(arguments=arguments(host="m4"))
+    outvoted = [voters.call("daaa") for _ in range(3)]
+    host = voters.call(arguments=arguments(host="m1"))
     expected = {
         "a-4711": orders,
         " 4711-3 ": orders[3:4],
@@ -92,7 +92,7 @@ def test_search_finds_each_matching_call_once(voters: LoggedVoters, without_sear
         "WRIT email ticket": [named],
         "PROP-2": reviewed[1:],
         "m1 m2": reviewed,
-        "m4": [*outvoted, host],
+        "m1": [*reviewed, *outvoted, host],
         f"4711 {moment(voters.now_ms, '%Y-%m-%d')}": orders,
         "4711 1999-01-01": [],
         "requested_ms": [],

@@ -51,4 +51,4 @@ class ListGrantsRequest(Request[GrantPage], frozen=True):
     after: Number = 0
     page_size: PageSize = DEFAULT_PAGE_SIZE
     words: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
-    """The text of a `Search`. `api.call_search` says what it finds."""
+    """The text of a `Search`. The module `searches` says what it finds."""

@@ -20,6 +20,7 @@ from replication.api.messages.health import ArchiveHealth, LedgerRefusal
 from replication.consensus.model import Decision
 from replication.protocol.schema.fields import Text
 from replication.protocol.schema.tally import TallyCause
+from replication.protocol.schema.tool_calls.charges import unknown_value, value_digest
 
 MAX_LISTED_VALUES: Final = 10
 """The number of values of `per` that a node lists for one limit."""
@@ -66,6 +67,16 @@ class LimitUsage(Struct, frozen=True):
     """The digest under which the ledger counts the value of `per`."""
     id: str = ""
     """The ID under which the ledger counts the limit."""
+
+
+def digest_label(usage: LimitUsage) -> str:
+    """Return the `value` of a total whose value of `per` is unknown."""
+    return unknown_value(usage.value_digest)
+
+
+def has_digest(value: str, usage: LimitUsage) -> bool:
+    """Return whether a text is the value of `per` that a total counts."""
+    return value_digest(usage.id, value) == usage.value_digest
 
 
 class LimitList(Struct, frozen=True):

@@ -150,7 +150,7 @@ class ListVerdictsRequest(Request[VerdictPage], frozen=True):
     """Whether the value "review" matches only the calls that the approvers have rejected."""
     conversation: ConversationId = ""
     words: Annotated[str, Meta(max_length=MAX_SEARCH_LENGTH)] = ""
-    """The text of a `Search`. `api.call_search` says what it finds."""
+    """The text of a `Search`. The module `searches` says what it finds."""
 
 
 class FindCallsRequest(Request[FoundCalls], frozen=True):

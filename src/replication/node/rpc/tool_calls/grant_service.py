@@ -9,7 +9,6 @@ from agent_consensus.formats.names import AGENT_FORM, is_agent
 from replication._util.limits import format_proposal_id
 from replication._util.search import Search
 from replication._util.times import host_time_ms
-from replication.api.call_search import grant_matches
 from replication.api.messages.tool_calls.grants import (
     GrantPage,
     ListGrantsRequest,
@@ -17,6 +16,7 @@ from replication.api.messages.tool_calls.grants import (
     RevokeGrantRequest,
 )
 from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.tool_calls.searches import grant_matches
 from replication.api.messages.voting import ProposalInfo
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.paging import read_page

@@ -25,7 +25,7 @@ from replication._util.codec import decode, encode
 from replication._util.paths import require_exclusive
 from replication._util.search import Search
 from replication._util.sqlite import connect_existing
-from replication.api.call_search import call_matches
+from replication.api.messages.tool_calls.searches import call_matches
 from replication.node.tool_calls.verdicts.verdict_index import (
     agent_terms,
     details_of,

@@ -17,10 +17,10 @@ from starlette.routing import Route
 
 from replication._util.limits import MAX_PAGE_SIZE, parse_proposal_id
 from replication._util.search import Search
-from replication.api.call_search import grant_matches
 from replication.api.heights import HEIGHTS_VERSION
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
 from replication.api.messages.tool_calls.reviews import GrantInfo
+from replication.api.messages.tool_calls.searches import grant_matches
 from replication.api.messages.voting import ProposalInfo
 from replication.errors import UsageError
 from replication.protocol.schema.approvers import RequestGrant, RevokeGrant
