@@ -56,8 +56,12 @@ async def _results(console: Console, request: Request) -> Response:
             found[section], problems[section] = None, explain(error)
 
     if search:
-        finders = {"proposals": _find, "calls": activity.find, "limits": limits.find, "grants": grants.find}
-        await asyncio.gather(*map(read, finders, finders.values()))
+        await asyncio.gather(
+            read("proposals", _find),
+            read("calls", activity.find),
+            read("limits", limits.find),
+            read("grants", grants.find),
+        )
     return console.render(request, "search.html", q=search.text, hint="", found=found, problems=problems)
 
 
