@@ -195,7 +195,7 @@ def test_approver_votes_on_phone_from_a_notification(team: Team) -> None:
         anna.goto(f"http://127.0.0.1:{chat}/")
         began = time.monotonic()
         anna.get_by_role("link", name=title).click()
-    expect(anna.get_by_role("main")).to_contain_text("Needs 1 approval from group oncall (@anna (you) or @carl).")
+    expect(anna.get_by_role("main")).to_contain_text("Needs 1 more approval from group oncall (@anna (you) or @carl).")
     expect(anna.get_by_text("Approved so far by: @bob")).to_be_in_viewport()
     expect(anna.get_by_role("button", name="Approve", exact=True)).to_be_in_viewport()
     expect(anna.get_by_role("link", name="quarantine agent-8")).to_be_visible()
@@ -335,11 +335,11 @@ def test_approvers_at_two_consoles_decide_proposal(team: Team, tmp_path: Path) -
         proposal = first.propose("terminate", "agent-8")
         press(first.open(anna, proposal), "Approve")
         first.settle()
-        missing = "needs 1 more approval from @carl"
+        missing = "1 more approval from group oncall (@carl"
         assert first.get_proposal(proposal.id).votes == ()
         assert missing in cluster.acp("show", proposal.id).out
         expect(second.open(carl, proposal).get_by_role("main")).to_contain_text(
-            f"{missing} (you), to cover 2 trust domains"
+            f"{missing} (you)), to cover 2 trust domains"
         )
         press(carl, "Approve")
         expect(anna.get_by_role("link", name="Download the decision certificate")).to_be_visible()
