@@ -31,7 +31,14 @@ from replication.api.messages.cluster import (
     Membership,
 )
 from replication.api.messages.tool_calls.grants import ListGrantsRequest
-from replication.api.messages.tool_calls.permits import LimitList, LimitUsage, ListLimitsRequest, ProbePermitRequest
+from replication.api.messages.tool_calls.permits import (
+    LimitList,
+    LimitUsage,
+    ListLimitsRequest,
+    ProbePermitRequest,
+    digest_label,
+    has_digest,
+)
 from replication.api.messages.tool_calls.verdicts import (
     CountVerdictsRequest,
     FindCallsRequest,
@@ -55,7 +62,6 @@ from replication.api.messages.voting import (
 )
 from replication.consensus.model import ProposalStatus
 from replication.protocol.schema.kinds import ProposalKind
-from replication.protocol.schema.tool_calls.charges import unknown_value, value_digest
 
 
 class Uncompared(Enum):
@@ -133,13 +139,13 @@ def with_names(limits: Iterable[LimitUsage], reports: Sequence[LimitList], max_f
     claims = [(str(voter), item) for voter, own in enumerate(reports) for item in own.limits]
     agreed = confirmed(((voter, (item.id, item.max, item.name)) for voter, item in claims), max_faulty)
     names = {claim[:2]: claim[2] for claim in agreed}
-    known = ((voter, item) for voter, item in claims if item.value != unknown_value(item.value_digest))
+    known = ((voter, item) for voter, item in claims if item.value != digest_label(item))
     values = group_by_key(((item.id, item.value_digest), (voter, item.value)) for voter, item in known)
 
     def value_of(item: LimitUsage) -> str:
         own = values.get((item.id, item.value_digest), [])
-        proven = [value for _, value in own if value_digest(item.id, value) == item.value_digest]
-        return next(iter(proven or confirmed(own, max_faulty)), unknown_value(item.value_digest))
+        proven = [value for _, value in own if has_digest(value, item)]
+        return next(iter(proven or confirmed(own, max_faulty)), digest_label(item))
 
     return tuple(replace(item, name=names.get((item.id, item.max), ""), value=value_of(item)) for item in limits)
 
