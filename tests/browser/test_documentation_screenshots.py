@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from playwright.sync_api import ViewportSize
+from playwright.sync_api import ViewportSize, expect
 from tests.browser.office import Office
 from tests.browser.screenshots import PICTURES, SCALE, check_screenshot
 
@@ -21,4 +21,13 @@ def test_screenshots_match_the_pages(dev: Office, open_page: Any) -> None:
         assert page.goto(dev.url + path).ok
         check_screenshot(page, name)
         page.close()
+    with dev.client() as client:
+        alerts = "It read 412 files in one minute.", "It sent 38 MB to an unknown host."
+        reports = [client.propose("quarantine", "export-bot", {"summary": text}, incident="leak").id for text in alerts]
+    page = open_page(viewport=WINDOW, device_scale_factor=SCALE)
+    assert page.goto(f"{dev.url}/?call={reports[0]}&call={reports[1]}").ok
+    expect(page.locator(f"#row-{reports[0]}")).to_contain_text("2 reports")
+    check_screenshot(page, "console-incident")
+    for report in reports:
+        dev.decide(report, "reject")
     assert sum(file.stat().st_size for file in PICTURES.iterdir()) < MAX_BYTES
