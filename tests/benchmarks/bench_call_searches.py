@@ -3,11 +3,13 @@
 Usage: `python -m tests.benchmarks.bench_call_searches [--calls N] [--grants N] [--rounds N]`
 
 Each call is for another customer, so the limit has as many totals as there are calls. A cluster holds 4,096 grants.
+The column CPU adds up the nodes and the console, and depends little on other work of the machine.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -69,6 +71,12 @@ def grant(cluster: Cluster, client: Client, number: int) -> None:
         client.vote(proposal.id, "approve", "checked", digest=proposal.digest, node=voter)
 
 
+def processor_seconds(cluster: Cluster) -> float:
+    """Return the processor time that the nodes and this process, which runs the console, have used."""
+    fields = (Path(f"/proc/{cluster.pid(node)}/stat").read_text().rpartition(")")[2].split() for node in cluster.ids)
+    return time.process_time() + sum(int(item[11]) + int(item[12]) for item in fields) / os.sysconf("SC_CLK_TCK")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description="Time the searches of calls, limits and grants.")
     parser.add_argument("--calls", type=int, default=10_000)
@@ -80,18 +88,20 @@ def main() -> None:
             list(threads.map(partial(call, cluster.permits()), range(options.calls)))
             print(f"{options.calls:,} calls and totals", flush=True)
             list(threads.map(partial(grant, cluster, client), range(options.grants)))
-            print(f"{options.grants:,} grants\n{'page':<32}{'median':>10}{'slowest':>10}", flush=True)
+            print(f"{options.grants:,} grants\n{'page':<32}{'median':>10}{'slowest':>10}{'CPU':>10}", flush=True)
         with served_console(ClientConfig.from_directory(cluster.directory)) as served:
             visitor = served.visitor()
             for path, expected in PAGES.items():
-                seconds = []
+                seconds, used = [], []
                 for _ in range(options.rounds):
                     time.sleep(PAUSE_SECONDS)
-                    started = time.perf_counter()
+                    before, started = processor_seconds(cluster), time.perf_counter()
                     response = visitor.request(path)
                     seconds.append(time.perf_counter() - started)
+                    used.append(processor_seconds(cluster) - before)
                     assert expected in response.text, path
-                print(f"{path:<32}{1000 * median(seconds):>7.0f} ms{1000 * max(seconds):>7.0f} ms", flush=True)
+                figures = (f"{1000 * figure:>7.0f} ms" for figure in (median(seconds), max(seconds), median(used)))
+                print(f"{path:<32}{''.join(figures)}", flush=True)
 
 
 if __name__ == "__main__":
