@@ -264,6 +264,7 @@ CONSOLE_PAGES = {
     "/proposals/prop-0001": "agent-0",
     "/agents": "agent-",
     "/agents?name=rare": RARE_AGENT,
+    "/agents?status=terminated": RARE_AGENT,
     "/agent?name=clerk": "transfer_funds",
     "/agent?name=agent-0": "prop-0001",
     "/activity": "clerk",
@@ -277,13 +278,15 @@ CONSOLE_PAGES = {
     "/cluster": "node-4",
     "/audit": "prop-",
     "/audit?q=order-00000": "prop-0001",
+    "/audit?q=agent": "prop-",
+    "/audit?q=2020-01-01": "",
     "/audit?q=nowhere": "",
     "/audit/decisions.csv?q=order-00000": "prop-0001",
     "/audit/entries": "",
     "/audit/verification": "",
     "/search?q=order-00000": "prop-0001",
     "/search?q=PROP-0002": "",
-    "/search?q=agent-1": "agent-1",
+    "/search?q=agent-0": "prop-0001",
     "/search?q=node-2": "prop-",
     "/search?q={today}": "prop-",
     "/search?q=nowhere": "",
@@ -347,8 +350,9 @@ def write_proposals(ledger: LedgerBuilder, share: float, open_proposals: int) ->
             ledger.block(ledger.batch(*proposals), *(ledger.ballot(voter, *votes) for voter in approving))
 
     def hold(number: int, by: str, prefix: str = "agent") -> Proposal:
+        name = f"{prefix}-{2 * number}"  # Every other agent that has made calls stays active.
         evidence = {"summary": "It sent the same invoice twice.", "order": f"order-{number:05}", "score": 0.97}
-        return ledger.proposal(("quarantine", "restrict")[number % 2], f"{prefix}-{number}", by=by, evidence=evidence)
+        return ledger.proposal(("quarantine", "restrict")[number % 2], name, by=by, evidence=evidence)
 
     def grant(number: int, by: str) -> Proposal:
         return ledger.grant(by=by, life_ms=24 * HOUR_MS, agent="buyer", value=f'"supplier-{number}@example.com"')
