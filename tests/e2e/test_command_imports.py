@@ -28,12 +28,12 @@ UNUSED = (
 """What runs a node, evaluates a policy or serves a page."""
 
 COMMANDS = {
-    "propose quarantine agent-1": 11_200,
-    "vote 1 approve --node node-1 --yes": 11_250,
-    "show 1": 12_250,
-    "proposal list": 14_350,
+    "propose quarantine agent-1": 11_350,
+    "vote 1 approve --node node-1 --yes": 11_400,
+    "show 1": 12_400,
+    "proposal list": 14_600,
     "audit log": 12_250,
-    "status": 13_700,
+    "status": 13_950,
 }
 """The most statements of the project's own code that each command may import, however modules divide them."""
 

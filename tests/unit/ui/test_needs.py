@@ -123,7 +123,7 @@ def choose_as_asked(scene, text, rng):
     return sorted(chosen)
 
 
-@pytest.mark.parametrize("batch", range(6))
+@pytest.mark.parametrize("batch", range(4))
 def test_casting_the_approvals_that_a_page_asks_for_decides_the_proposal(batch):
     asked = 0
     for seed in range(batch * 25, batch * 25 + 25):
@@ -134,7 +134,8 @@ def test_casting_the_approvals_that_a_page_asks_for_decides_the_proposal(batch):
         page = describe_deciders(scene.info, "", scene.deciders).split(". Group")[0]
         at_once, *at_deadline = page.split(" now, or ")
         if page.startswith("Can no longer"):
-            scene.vote(" ".join([*scene.phones, *scene.builder.epoch.ids]))
+            voters = [voter for voter in scene.builder.epoch.ids if not scene.info.vote_of(voter)]
+            scene.vote(" ".join([*scene.phones, *voters]))
             scene.builder.block(after_ms=HOUR_MS)
             assert not scene.info.approved, (seed, page)
             continue

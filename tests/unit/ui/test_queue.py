@@ -89,7 +89,11 @@ def device_form(calls: list[ProposalInfo], value: Any, reason: str = "") -> dict
 class UnusedConsole:
     """A console that fails the test at any attempt to vote."""
 
-    cache = SimpleNamespace(rules=RULES)
+    rules = RULES
+
+    @property
+    def cache(self):
+        return self
 
     def __getattr__(self, name: str) -> object:
         raise AssertionError("the form was accepted")
