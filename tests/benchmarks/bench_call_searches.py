@@ -55,7 +55,7 @@ PAGES = {
 
 
 def call(permits: PermitClient, number: int) -> None:
-    arguments = {"customer": f"customer-{number:05}", "amount": 1 + number % 900, "note": "x" * 150}
+    arguments = {"customer": f"customer-{number:05}", "amount": 1 + number % 90, "note": "x" * 150}
     for _ in range(ATTEMPTS - 1):
         with suppress(PermitUnavailableError):  # A busy machine can be too slow to count the call.
             permits.permit(f"agent-{number % 20}", "refund", arguments)
