@@ -13,6 +13,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Protocol
 from urllib.parse import parse_qs, urlencode, urlsplit
 
@@ -24,6 +25,7 @@ from starlette.routing import Route
 from agent_consensus.formats.escape import Escaped, printable_json
 from replication._util.codec import encode
 from replication._util.times import host_time_ms
+from replication.admin.doctor.silence import noted_damage
 from replication.api.client import AsyncClient
 from replication.api.messages.cluster import ApproverInfo
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
@@ -132,6 +134,7 @@ class Console:
             render_value=render_value,
             call_outcome=call_outcome,
             tone=tone,
+            noted_damage=partial(noted_damage, self.client.config),
             is_development=is_development,
             sample_command=sample_command,
             uses_devices=False,

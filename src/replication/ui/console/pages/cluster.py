@@ -14,7 +14,6 @@ import math
 import time
 from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Final
 
 from starlette.requests import Request
@@ -23,7 +22,6 @@ from starlette.routing import Route
 
 from replication._util.tasks import wait_at_most
 from replication.admin.doctor import policy_status as policies
-from replication.admin.doctor.silence import noted_damage
 from replication.api.messages.voting import Agreement, GetAgreementRequest
 from replication.consensus.dissent import SharedDissent
 from replication.errors import ReplicationError
@@ -58,8 +56,7 @@ class _NodeReadings:
 
 
 def routes(console: Console) -> list[Route]:
-    """Return the route of the Cluster page, and provide what `health.html` needs on every page."""
-    console.templates.globals.update(noted_damage=partial(noted_damage, console.client.config))
+    """Return the route of the Cluster page."""
     return [Route("/cluster", _ClusterPage(console).show)]
 
 
