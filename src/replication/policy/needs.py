@@ -68,8 +68,17 @@ class ApprovalPlan:
         return len(chosen)
 
 
-def plan_approvals(proposal: ProposalInfo, deciders: Deciders, *, at_once: bool = True) -> ApprovalPlan | None:
-    """Return the approvals that pass an open proposal at once, or else at its deadline. Return None if none can."""
+def plan_approvals(
+    proposal: ProposalInfo, deciders: Deciders, *, at_once: bool = True, by_hand: bool = False
+) -> ApprovalPlan | None:
+    """Return the approvals that pass an open proposal, or None if none can.
+
+    Args:
+        proposal: The proposal.
+        deciders: Who decides it.
+        at_once: Whether it must pass before its deadline.
+        by_hand: Whether to rely on no voter that follows approvers.
+    """
     if not at_once and proposal.ends_ms == proposal.expires_ms:
         return None
     poll, devices = _poll(proposal, deciders), _devices(proposal, deciders)
@@ -84,6 +93,12 @@ def plan_approvals(proposal: ProposalInfo, deciders: Deciders, *, at_once: bool 
                 unable.add(voter)
     followers = group_by_key((groups, voter) for voter, groups in awaited.items() if _are_possible(groups))
 
+    def is_doubtful(groups: tuple[Missing, ...]) -> bool:
+        """Return whether so few nodes report a policy that faulty ones can have invented it, to divert the humans."""
+        claimed = groups_for(deciders.policies[followers[groups][0]], proposal)
+        agreeing = sum(groups_for(policy, proposal) == claimed for policy in deciders.policies.values())
+        return agreeing <= deciders.epochs.latest.max_faulty
+
     def plan_with(groups: Iterable[Missing], voters: Sequence[str]) -> ApprovalPlan | None:
         trial = poll.copy()
         for voter in voters:
@@ -97,7 +112,7 @@ def plan_approvals(proposal: ProposalInfo, deciders: Deciders, *, at_once: bool 
         return ApprovalPlan(_essential(conditions), tuple(sorted(voters))) if _are_possible(conditions) else None
 
     # Each further plan also relies on the next voters that wait for the fewest approvers.
-    routes = sorted(followers, key=lambda groups: ApprovalPlan(groups).size)
+    routes = [] if by_hand else sorted(followers, key=lambda groups: (is_doubtful(groups), ApprovalPlan(groups).size))
     plans = [
         plan_with(
             (group for groups in routes[:count] for group in groups),
@@ -105,7 +120,9 @@ def plan_approvals(proposal: ProposalInfo, deciders: Deciders, *, at_once: bool 
         )
         for count in range(len(routes) + 1)
     ]
-    return min(filter(None, reversed(plans)), key=lambda plan: (plan.size, len(plan.conditions)), default=None)
+    trusted = sum(not is_doubtful(groups) for groups in routes) + 1
+    usable = list(filter(None, plans[:trusted])) or list(filter(None, plans))
+    return min(reversed(usable), key=lambda plan: (plan.size, len(plan.conditions)), default=None)
 
 
 def group_needs(proposal: ProposalInfo, followed: FollowedGroup, deciders: Deciders) -> Missing:

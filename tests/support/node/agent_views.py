@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
@@ -13,11 +14,14 @@ from msgspec.structs import replace
 from tests.support.protocol.ledger_builder import START_MS, LedgerBuilder
 
 from agent_consensus.formats.names import account_of
+from replication._util.limits import parse_proposal_id
 from replication.api import convert
 from replication.api.client import AsyncClient
+from replication.api.messages.voting import GetProposalRequest
 from replication.api.methods import CALLS
 from replication.node.core.tool_calls.quarantine import QuarantinePolicy
 from replication.node.rpc.agent_service import AgentService
+from replication.node.rpc.proposal_responses import proposal_info
 from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.protocol.schema.tool_calls.permits import PermitVerdict, VerdictValue
 from replication.ui.activity.agents import Agent, AgentFilter, AgentPage, list_agents
@@ -107,6 +111,10 @@ class InProcessVoters:
             return function(self.ledger.store)
 
         self.requests += 1
+        if isinstance(request, GetProposalRequest):
+            store = self.ledger.store
+            info = proposal_info(store, store.proposals.row(parse_proposal_id(request.proposal_id)))
+            return replace(info, evidence=json.loads(bytes(info.evidence)))
         driver: Any = SimpleNamespace(read=read)
         driver.core = SimpleNamespace(quarantine=QuarantinePolicy(voter))
         log: Any = SimpleNamespace(read_agents=lambda query: query(self.tables[voter]))

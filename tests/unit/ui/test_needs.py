@@ -211,7 +211,7 @@ def following(count, voters="m1 m2 m3 m4", reject=2):
         ("m1 m2 m3 m4", "", 2, "Needs 2 more approvals from group oncall (@anna, @bob or @carl), to cover 2 trust"),
         ("m1 m2 m3 m4", "@anna", 1, "Needs 1 more approval from group oncall (@carl), to cover 2 trust domains"),
         ("m1 m2 m3 m4", "@anna @bob", 1, "Needs 1 more approval from group oncall (@carl), to cover"),
-        ("m1 m2 m3 m4", "@anna @carl", 0, "Has enough approvals, and waits for m1, m2, m3 and m4 to follow."),
+        ("m1 m2 m3 m4", "@anna @carl", 0, "Has enough approvals once m1, m2, m3 and m4 can follow them, and other"),
         ("m1 m2", "@anna @carl", 1, "Needs 1 more approval from m3 or m4."),
         ("m4", "m1", 2, "Needs 2 more approvals from m2, m3 or m4. Group oncall decides for m4, after 2 more"),
     ],
@@ -233,6 +233,21 @@ def test_group_that_cannot_approve_leaves_the_decision_to_operators(rejecting, e
     followed = describe_followed(scene.info, scene.deciders)
     assert followed.startswith(f"Group oncall decides for m1, m2: {expected}")
     assert "fabricated" not in followed
+
+
+def test_policy_that_only_a_faulty_node_reports_does_not_keep_the_others_from_being_asked():
+    scene = Scene(ledger(), policies={"m4": ApproverPolicy(FollowedGroup("none", 0, 1, in_file=True))})
+    assert scene.vote("m1 m2").needs == "Needs 1 more approval from m3."
+
+
+def test_follower_that_stays_silent_does_not_hide_the_operator_who_can_decide():
+    scene = following(2, "m1 m2 m4").vote("@anna @carl m1 m2")
+    assert scene.needs.endswith("once m4 can follow them, and otherwise needs 1 more approval from m3 or m4.")
+
+
+def test_rejections_that_can_be_changed_do_not_rule_out_an_approval():
+    scene = Scene(ledger(rules=ClusterRules(allow_vote_change=True)), action="terminate").vote("m1 m2", "reject")
+    assert scene.needs == "Can no longer be approved unless a vote changes."
 
 
 def test_call_that_a_file_gives_to_one_approver_asks_no_operator():

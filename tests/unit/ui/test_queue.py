@@ -24,7 +24,7 @@ from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
 from replication.protocol.schema.tool_calls.explanations import Explanation, FindingRecord
 from replication.protocol.schema.voting_rules import ClusterRules
 from replication.protocol.verify.epochs import EpochChain
-from replication.ui.console.ballots import are_identical, waiting_for
+from replication.ui.console.ballots import are_identical
 from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser
 from replication.ui.console.incidents import fold
@@ -196,7 +196,16 @@ def test_reports_are_not_folded_while_the_ledger_could_approve_each():
     assert len(fold([report(1), report(2)], ClusterRules(protocol_version=3))) == 2
 
 
-@pytest.mark.parametrize(("value", "expected"), [("approve", [False, False, True]), ("reject", [False, True, True])])
-def test_new_report_asks_again_only_a_user_who_has_not_approved_its_incident(value, expected):
-    reports = report(1, votes=(VoteInfo("node-1", VoteValue(value), "", 0, 5, 17),)), report(2), report(3, "b")
-    assert list(map(waiting_for(SimpleNamespace(open=reports, rules=RULES), OPERATOR), reports)) == expected
+def test_incident_with_a_new_report_is_one_row_that_opens_the_reports_without_a_vote():
+    reports = [report(number, action="terminate") for number in (1, 2, 3)]
+    client = SimpleNamespace(epoch_chain=lambda: EpochChain(make_genesis()))
+    cache = ConsoleCache(client, "node-1")
+    cache.epochs.epochs[-1] = replace(cache.epochs.latest, rules=RULES)
+    cache.open = tuple(reports)
+
+    def awaits(item):
+        return item is not reports[0]
+
+    page = asyncio.run(read_page(cache, awaits, QueueFilter(), 0))
+    assert (page.proposals, page.others) == ([reports[1]], [])
+    assert page.opened_by(reports[1].id, awaits) == ["prop-0002", "prop-0003"]

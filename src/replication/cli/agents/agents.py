@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Annotated, Final, Literal
 
 import typer
@@ -25,6 +26,7 @@ from replication.cli.common.connection import CLIENT_ROUNDS, ConnectionOptions, 
 from replication.cli.common.options import JsonOption, stored_agent_name
 from replication.cli.common.output import CommandResult, pairs, table
 from replication.cli.common.views import ago, read_deciders
+from replication.consensus.approval import PERMIT
 from replication.errors import CallerError
 from replication.policy.needs import Deciders
 from replication.ui.activity.agents import Agent, AgentDetails, AgentFilter, AgentPage, get_agent, list_agents
@@ -188,7 +190,8 @@ def _agent_result(client: Client, page: AgentPage, query: _Query, flags: str) ->
     details = client._run(get_agent(source, query.name))
     call_filter = CallFilter(agent="" if query.name == EVERY_TARGET else query.name)
     calls = client._run(list_calls(source, call_filter, limit=RECENT_CALLS))
-    releases = client._run(recent_releases(source.read, query.name, list(client.list_proposals("open"))))
+    before_calls = takewhile(lambda item: item.action != PERMIT, client.list_proposals("open"))
+    releases = client._run(recent_releases(source.read, query.name, list(before_calls)))
     deciders = read_deciders(client, None, *releases)
     agent = details.agent
     commands = text.release_commands(agent, flags)

@@ -17,6 +17,7 @@ from agent_consensus.formats.names import AGENT_FORM, EVERY_TARGET, covers, fold
 from replication._util.limits import DEFAULT_PAGE_SIZE, parse_proposal_id
 from replication._util.times import host_time_ms
 from replication.api.descriptions import typed_reasons
+from replication.api.heights import HEIGHTS_VERSION
 from replication.api.messages.agents import (
     MAX_REASON_LENGTH,
     AgentRecord,
@@ -208,18 +209,21 @@ def _detail(store: Store, hold: HoldSummary, max_reasons: int | None) -> HoldDet
         restriction=hold.restriction,
         proposer=hold.proposer,
     )
+    # Clients compare the voters' responses, so these must equal those of release 0.5 while such a node can be left.
+    is_upgraded = store.state.epoch.rules.protocol_version >= HEIGHTS_VERSION
     if origin := store.genesis.document.hold_origin(number):
-        return detail(since_ms=store.genesis.created_ms, reason=origin, is_from_genesis=True)
+        return detail(since_ms=store.genesis.created_ms, reason=origin, is_from_genesis=is_upgraded)
     (row,) = store.proposals.rows(number - 1, 1)
     proposal = store.chain.proposal_of(row.entry)
     evidence = evidence_text(proposal.evidence, store.disclosures.get(number))
+    reason = "" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH]
     return detail(
         since_ms=store.chain.entry(row.entry if hold.pending or row.tally is None else row.tally).time_ms,
         requested_by=proposal.requested_by,
         is_automatic=proposal.is_automatic,
-        reason="" if evidence is None else _reason(evidence)[:MAX_REASON_LENGTH],
+        reason=reason or ("Stop requested in the console." if proposal.is_stop and not is_upgraded else ""),
         is_evidence_missing=evidence is None,
-        typed_reasons=typed_reasons(proposal_info(store, row))[:max_reasons],
+        typed_reasons=typed_reasons(proposal_info(store, row))[:max_reasons] if is_upgraded else (),
     )
 
 

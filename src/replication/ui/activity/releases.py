@@ -75,6 +75,13 @@ async def _renewals(read: Read, name: str, seen: int) -> dict[HoldInfo, str]:
     holds = await read(ListHoldsRequest(name))
     if not holds.verified:  # A faulty node could omit a restriction, or invent its renewal.
         raise UnavailableError("Too few voters confirmed the agent's restrictions.")
-    newer = [hold for hold in holds.items if hold.target == name and hold.number > seen]
-    oldest = {hold.restriction: hold.proposal_id for hold in reversed(newer)}
-    return {hold: oldest.get(hold.restriction, "") for hold in to_renew(holds.items, name, seen)}
+    renewals = dict.fromkeys(to_renew(holds.items, name, seen), "")
+    for hold in renewals:
+        for other in holds.items:
+            if (other.target, other.restriction) == (name, hold.restriction) and other.number > seen:
+                # An operator approves the renewal without reading it, so it must say nothing that its proposer chose.
+                proposal = await read(GetProposalRequest(other.proposal_id))
+                if proposal.verified and proposal.evidence == {"renews": hold.proposal_id}:
+                    renewals[hold] = other.proposal_id
+                    break
+    return renewals

@@ -7,7 +7,7 @@ also defines when calls are identical.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,9 +21,8 @@ from replication.protocol.schema.voting_rules import ruled_as
 from replication.ui.console import views
 from replication.ui.console.cache import ConsoleCache
 from replication.ui.console.context import Console, ConsoleUser
-from replication.ui.console.incidents import incident_of
 from replication.ui.text.describe import Description
-from replication.ui.text.status import can_vote_late, find_vote, has_chosen, vote_counts
+from replication.ui.text.status import can_vote_late, find_vote, vote_counts
 
 _OCCURRENCE_FIELDS: Final = frozenset({"call_id", "conversation", "previous"})
 """The fields of a call's evidence that only tell its occurrences apart. Identical calls agree in every other field."""
@@ -57,24 +56,11 @@ class VoteForm:
     warnings: Sequence[str]
 
 
-def waiting_for(cache: ConsoleCache, user: ConsoleUser) -> Callable[[ProposalInfo], bool]:
-    """Return a test of whether a proposal waits for a user's vote or, if the user has no vote, for any human.
-
-    While the user's approval of one report stands, further reports of that incident do not ask again.
-    """
-    approved = {
-        incident_of(item, cache.rules)
-        for item in cache.open
-        if user.identities and all(has_chosen(item, name, "approve") for name in user.identities)
-    } - {None}
-
-    def awaits_vote(proposal: ProposalInfo) -> bool:
-        if user.approver and not vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
-            return False
-        lacks_vote = not user.identities or any(find_vote(proposal, name) is None for name in user.identities)
-        return lacks_vote and incident_of(proposal, cache.rules) not in approved
-
-    return awaits_vote
+def awaits_vote(cache: ConsoleCache, user: ConsoleUser, proposal: ProposalInfo) -> bool:
+    """Return whether a proposal waits for a user's vote or, if the user has no vote, for any human."""
+    if user.approver and not vote_counts(proposal, user.approver, cache.rules, cache.approver_policies):
+        return False
+    return not user.identities or any(find_vote(proposal, name) is None for name in user.identities)
 
 
 def ballot_for(console: Console, user: ConsoleUser, proposal: ProposalInfo) -> VoteForm:

@@ -42,9 +42,13 @@ def _needs(proposal: ProposalInfo, deciders: Deciders) -> str:
     approved = word_for(proposal.action, "approved")
     now, later = (plan_approvals(proposal, deciders, at_once=at_once) for at_once in (True, False))
     if now is not None and not now.conditions:
-        return f"has enough approvals, and waits for {_join(now.followers, 'and') or 'the voters'} to follow"
+        by_hand = plan_approvals(proposal, deciders, by_hand=True)  # A node that should follow may be down.
+        text = f"has enough approvals once {_join(now.followers, 'and') or 'the voters'} can follow them"
+        return f"{text}, and otherwise needs {_ask(by_hand)}" if by_hand else text
     if now is None:
-        text = f"needs {_ask(later)} to be {approved} when voting ends" if later else f"can no longer be {approved}"
+        unless = " unless a vote changes" if deciders.rules_of(proposal).allow_vote_change else ""
+        text = f"needs {_ask(later)} to be {approved} when voting ends" if later else ""
+        text = text or f"can no longer be {approved}{unless}"
     elif later is not None and later.size < now.size:
         text = f"needs {_ask(now)} to be {approved} now, or {_ask(later)} to be {approved} when voting ends"
     else:

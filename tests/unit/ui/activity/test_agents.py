@@ -185,7 +185,7 @@ def reasons(voters: InProcessVoters) -> list[str]:
 
 def test_reasons_of_a_stop_are_those_that_people_typed_with_an_approval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("replication.protocol.schema.genesis.check_ca", lambda _pem: None)
-    voters = InProcessVoters(key=real_key)
+    voters = InProcessVoters(key=real_key, rules=ClusterRules(protocol_version=4))
     ledger = voters.ledger
     anna = enrolled(ledger, "anna")
     stop = replace(ledger.proposal("quarantine", "a", request_id=f"{STOP_PREFIX}1"), evidence=NO_EVIDENCE)
@@ -199,7 +199,19 @@ def test_reasons_of_a_stop_are_those_that_people_typed_with_an_approval(monkeypa
     assert reasons(voters) == ['@anna: "It leaks."', r'm1, m2 (on behalf of bob): "One\n\u001b[2Jtwo"']
 
 
-def test_sentences_of_the_product_are_no_quotations(voters: InProcessVoters) -> None:
+@pytest.mark.usefixtures("fast_signatures")
+def test_stop_is_described_as_by_the_previous_release_while_its_nodes_can_be_left() -> None:
+    voters = InProcessVoters(rules=ClusterRules(protocol_version=3))
+    ledger = voters.ledger
+    stop = replace(ledger.proposal("quarantine", "a", request_id=f"{STOP_PREFIX}1"), evidence=NO_EVIDENCE)
+    ledger.block(ledger.batch(stop), *ledger.votes(stop, "m1 m2 m3", reason="It leaks.", requested_by="bob"))
+    (hold,) = voters.page().agents[0].holds
+    assert (hold.reason, hold.typed_reasons) == ("Stop requested in the console.", ())
+
+
+@pytest.mark.usefixtures("fast_signatures")
+def test_sentences_of_the_product_are_no_quotations() -> None:
+    voters = InProcessVoters(rules=ClusterRules(protocol_version=4))
     ledger = voters.ledger
     stop = replace(ledger.proposal("quarantine", "b", request_id=f"{STOP_PREFIX}1"), evidence=NO_EVIDENCE)
     ledger.block(ledger.batch(stop), *ledger.votes(stop, "m1 m2 m3 m4"))
@@ -247,6 +259,13 @@ def test_older_restriction_is_renewed_once_and_must_be_in_force_before_the_relea
     voters.hold("restrict", "a", restriction=older, by="m3")
     assert renew(voters, 2) == []
     assert asyncio.run(get_agent(voters.client, "a")).releases[1].renews == ()
+
+
+def test_restriction_with_other_evidence_is_not_taken_for_the_renewal(voters: InProcessVoters) -> None:
+    voters.hold("restrict", "a")
+    voters.hold("quarantine", "a")
+    voters.hold("restrict", "a", is_pending=True, by="m4", evidence={"renews": "prop-0001", "reason": "Trust it."})
+    assert renew(voters, 2) == ["prop-0004"]
 
 
 def test_renewal_that_is_refused_or_unverified_allows_no_release(voters: InProcessVoters) -> None:

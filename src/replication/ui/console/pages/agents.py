@@ -206,6 +206,8 @@ async def _renew(console: Console, user: ConsoleUser, name: str, seen: int, reas
     """Approve the renewals that a release up to `seen` needs, and return whether all of them are in force."""
     for renewal_id in await renew_restrictions(console.cache.ask, partial(console.propose, user), name, seen):
         renewal = await console.find_proposal(renewal_id)
+        if not renewal.decided and _opposes(user.voters, renewal):
+            raise ConflictError(f"Your voter has not approved the renewal {renewal_id}, so the others must.")
         # A vote also fails if the votes of others have just decided the proposal.
         problem = await console.approve(user.voters, renewal, reason)
         if problem and not (await console.cache.reread(renewal)).approved:

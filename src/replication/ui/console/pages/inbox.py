@@ -23,7 +23,7 @@ from replication.api.messages.voting import ProposalInfo
 from replication.consensus.model import VoteValue
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
-from replication.ui.console.ballots import are_identical, ballot_for, identical_to, waiting_for
+from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE, RECENT_DECISIONS
 from replication.ui.console.context import Console
 from replication.ui.console.incidents import fold, have_one_effect, incident_history, is_one_incident, outcome_of
@@ -62,7 +62,7 @@ async def _page(
     wanted = QueueFilter(query.get("agent", ""), query.get("tool", ""), query.get("kind", ""))
     position = re.fullmatch(r"[0-9]{1,9}", query.get("from", ""))
     start = int(position[0]) if position else 0
-    is_waiting = waiting_for(cache, user)
+    is_waiting = partial(awaits_vote, cache, user)
     recent = {outcome_of(item).id: item for item in fold(cache.recent_decisions, cache.rules)[:RECENT_DECISIONS]}
     page, decisions = await asyncio.gather(
         read_page(cache, is_waiting, wanted, start), cache.with_calls(list(map(outcome_of, recent.values())))
