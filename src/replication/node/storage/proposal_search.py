@@ -18,7 +18,7 @@ from agent_consensus.formats.names import decode_name
 from replication._util.bounded import remember
 from replication._util.codec import decode
 from replication._util.limits import format_proposal_id
-from replication._util.search import Search
+from replication._util.search import Search, fold
 from replication.consensus.approval import APPROVER
 from replication.node.storage.audit_chain import StoredChain
 from replication.node.storage.database import Database
@@ -40,11 +40,9 @@ _READING_COST: Final = 4 * 1024
 _MAX_KEPT_CHARACTERS: Final = 2048
 
 _CANDIDATES: Final = (
-    "SELECT number, proposals.digest, ifnull((SELECT line FROM evidence JOIN disclosures USING (slot) "  # noqa: S608  # constants
-    "WHERE ? AND evidence.number = proposals.number), x''), "
-    # All that can be added to a decided proposal: its receipts, and the ballots under its `late_key`.
-    "reports || (SELECT '/' || total(entry) FROM ballots WHERE voter = printf('late prop-%04d', number)) "
-    f"FROM proposals WHERE status {{}} 'open' AND {SEARCH_FILTER} ORDER BY number DESC"
+    "SELECT number, digest, reports, (SELECT line FROM evidence JOIN disclosures USING (slot) "  # noqa: S608  # constants
+    f"WHERE ? AND evidence.number = proposals.number) FROM proposals WHERE status {{}} 'open' AND {SEARCH_FILTER} "
+    "ORDER BY number DESC"
 )
 
 
@@ -58,15 +56,15 @@ class SearchScope(NamedTuple):
 
 
 class _Words(NamedTuple):
-    """What the audit log says about a proposal. `version` changes whenever the log says more."""
+    """What the audit log says about a proposal, in folded case. `version` changes whenever the log says more."""
 
     version: object
     text: str
     times_ms: tuple[int, ...]
 
-    def match(self, search: Search, disclosure: bytes) -> bool:
+    def match(self, search: Search, disclosure: bytes, disclosure_text: str) -> bool:
         """Return whether the proposal matches. Parsing is slow, so it only rules out a match beside the evidence."""
-        if not search.matches((self.text, _document_text(disclosure)), *self.times_ms):
+        if not search.matches((self.text, disclosure_text), *self.times_ms):
             return False
         evidence = bytes(decode(disclosure, Disclosure).evidence) if disclosure else b""
         return search.matches((self.text, _document_text(evidence)), *self.times_ms)
@@ -95,15 +93,20 @@ class ProposalSearch:
     def _step(self, search: Search, scope: SearchScope, numbers: range) -> tuple[list[int], range]:
         query = _CANDIDATES.format("=" if scope.is_open else "!=")
         values = bool(search), numbers.start, numbers.stop, scope.agent, scope.agent, scope.action, scope.decision
-        found, cost = [], 0
+        found, cost, state = [], 0, self._state()
+        longest = max((*search.words, *search.ids), key=len, default="")
         with closing(self._database.connection.execute(query, values)) as rows:
-            for number, digest, line, additions in rows:
-                version = self._state().open[digest].entries if scope.is_open else additions
+            for number, digest, receipts, stored in rows:
+                # All that can be added to a decided proposal are its receipts, and the votes of its late poll.
+                version = state.open[digest].entries if scope.is_open else (receipts, state.late_polls.get(digest))
                 words = self._kept.get(number)
                 if words is None or words.version != version:
                     words = self._read_words(number, digest, version)
                     cost += _READING_COST
-                if search and words.match(search, line):
+                line = stored or b""
+                text = _document_text(line)
+                is_candidate = longest in words.text or longest in fold(text)  # One term rules out most proposals.
+                if is_candidate and search and words.match(search, line, text):
                     found.append(number)
                 cost += len(words.text) + len(line)
                 if cost >= _STEP_CHARACTERS:
@@ -132,7 +135,7 @@ class ProposalSearch:
         receipts = (cast("Signed[Receipt]", entry.data) for entry in self._index.receipts(row))
         texts += [f"{receipt.signer}\n{receipt.record.detail}" for receipt in receipts]
         times_ms = counted.proposed_ms, 0 if row.tally is None else chain.entry(row.tally).time_ms
-        words = _Words(version, "\n".join(dict.fromkeys("\n".join(texts).split("\n"))), times_ms)
+        words = _Words(version, "\n".join(dict.fromkeys(fold("\n".join(texts)).split("\n"))), times_ms)
         if len(words.text) <= _MAX_KEPT_CHARACTERS and number > self._state().proposals - SEARCH_SPAN:
             remember(self._kept, number, words, SEARCH_SPAN)
         return words
