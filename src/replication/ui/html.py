@@ -59,9 +59,9 @@ def lines(typed: str) -> Markup:
     return join(re.split(r"\r?\n", typed), Markup("<br>"))
 
 
-def page_title(cluster: str) -> str:
-    """Return the page title, which includes the cluster's name unless it is the default name."""
-    return f"Agent Consensus: {cluster}" if cluster not in ("", "agent-consensus") else "Agent Consensus"
+def brand(cluster: str) -> str:
+    """Return the name in a page's header: the cluster's, or the product's if the cluster has the default name."""
+    return cluster if cluster not in ("", "agent-consensus") else "Agent Consensus"
 
 
 @cache
@@ -96,7 +96,7 @@ def templates(package: str) -> Environment:
         render_restriction=render_restriction,
         word_for=word_for,
         scope_note=scope_note,
-        page_title=page_title,
+        brand=brand,
     )
     return environment
 

@@ -22,10 +22,11 @@ from replication.consensus.holds import QUARANTINE, RELEASE
 from replication.consensus.model import Decision
 from replication.node.rpc.refused_credentials import require_masked
 from replication.node.rpc.tool_calls.grant_service import GrantService
-from replication.node.rpc.voting_service import SEARCH_SPAN, VoteService, accepted
+from replication.node.rpc.voting_service import VoteService, accepted
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.status import RpcReason, field_error
+from replication.node.storage.proposal_index import SEARCH_SPAN
 from replication.node.storage.store import Store
 from replication.protocol.ledger.devices import statement_error
 from replication.protocol.ledger.results import CommandOutcome

@@ -58,6 +58,7 @@ from replication.node.tool_calls.verdicts.verdict_log import (
     VerdictLog,
     damage_note,
     database_limit,
+    guarded,
 )
 from replication.protocol.errors import MempoolFullError
 from replication.protocol.ledger.results import Reason
@@ -179,11 +180,13 @@ class VerdictKeeper:
         """Store the values of `per` of some charges for their window, and for a day in which a review can delay it."""
         retention_ms = self._settings.retention_days * DAY_MS
         rows = ((item.per, value, now_ms + min(item.window_ms + DAY_MS, retention_ms)) for item, value in values)
-        self._file.add_limit_values(rows, min(MAX_LIMIT_VALUES, LIMIT_VALUES_PER_MIB * self._settings.max_log_mib))
+        with guarded(self._path):
+            self._file.limit_values.add(rows, min(MAX_LIMIT_VALUES, LIMIT_VALUES_PER_MIB * self._settings.max_log_mib))
 
     def limit_values(self) -> dict[str, str]:
         """Return the stored values of `per` by digest."""
-        return self._file.limit_values() if self._path.exists() else {}
+        with guarded(self._path, is_query=True):
+            return self._file.limit_values.read() if self._path.exists() else {}
 
     def _require_usable(self) -> None:
         if self._failure is not None:
@@ -253,7 +256,8 @@ class VerdictKeeper:
             elif is_minute:
                 self._file.sync()
             if is_minute:
-                self._file.expire_limit_values(host_time_ms(), self._settings.retention_days * DAY_MS)
+                with guarded(self._path):
+                    self._file.limit_values.expire(host_time_ms(), self._settings.retention_days * DAY_MS)
             expired_ms = self._expired_ms() if is_minute else 0
             while self._trim_once(expired_ms):  # Yields between slices of work.
                 await asyncio.sleep(0)

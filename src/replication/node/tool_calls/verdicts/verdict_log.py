@@ -45,6 +45,7 @@ from replication.api.messages.tool_calls.verdicts import SeenAgent
 from replication.errors import StorageError
 from replication.node.errors import VerdictLogDamagedError
 from replication.node.storage.volume import file_bytes, is_damage, reporting_full_disk
+from replication.node.tool_calls.verdicts.limit_values import LimitValueTable
 from replication.node.tool_calls.verdicts.seen_agents import SeenAgentTable
 from replication.node.tool_calls.verdicts.verdict_index import (
     RECORD,
@@ -150,9 +151,6 @@ CREATE TABLE IF NOT EXISTS counts (minute INTEGER, value TEXT, count INTEGER, PR
 CREATE TABLE IF NOT EXISTS usage (enforcer TEXT, account TEXT, bytes INTEGER, PRIMARY KEY (enforcer, account))
     WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS usage_by_size ON usage (enforcer, bytes);
-
--- The masked values of `per`, such as customers' names, whose digests the ledger has. The newest use comes last.
-CREATE TABLE IF NOT EXISTS limit_values (digest TEXT UNIQUE, value TEXT, ends_ms INTEGER);
 
 CREATE TABLE IF NOT EXISTS marks (name TEXT PRIMARY KEY, number INTEGER) WITHOUT ROWID;
 """
@@ -319,6 +317,7 @@ class VerdictLog:
             self._connection.executescript(_TABLES)
             self._limit_wal(MAX_CHECKPOINT_BYTES)
             self.agents = SeenAgentTable(self._connection)
+            self.limit_values = LimitValueTable(self._connection)
             query = self._connection.execute
             self._end: int = query(_SEALED_END).fetchone()[0]
             self._usage = Counter[str](dict(query("SELECT enforcer, sum(bytes) FROM usage GROUP BY enforcer")))
@@ -719,23 +718,6 @@ class VerdictLog:
         self.flush()
         with guarded(self._path, is_query=True):
             return read(self.agents)
-
-    def add_limit_values(self, rows: Iterable[tuple[str, str, int]], max_rows: int) -> None:
-        """Store values of `per`, each after its digest and before its expiry. Only the last `max_rows` uses remain."""
-        with guarded(self._path), self._connection as connection:
-            connection.executemany("INSERT OR REPLACE INTO limit_values VALUES (?, ?, ?)", rows)
-            last = "SELECT max(rowid) FROM limit_values"
-            connection.execute(f"DELETE FROM limit_values WHERE rowid <= ({last}) - ?", (max_rows,))  # noqa: S608
-
-    def expire_limit_values(self, now_ms: int, retention_ms: int) -> None:
-        """Delete the values of `per` that have expired, or whose expiry a wrong clock has put beyond the retention."""
-        with guarded(self._path), self._connection as connection:
-            connection.execute("DELETE FROM limit_values WHERE ends_ms - ? NOT BETWEEN 1 AND ?", (now_ms, retention_ms))
-
-    def limit_values(self) -> dict[str, str]:
-        """Return the stored values of `per` by digest."""
-        with guarded(self._path, is_query=True):
-            return dict(self._connection.execute("SELECT digest, value FROM limit_values"))
 
     def _expired(self, expired_ms: int) -> _SealedSubtree | None:
         oldest = self._connection.execute("SELECT entry, ended_ms FROM segments ORDER BY first LIMIT 1").fetchone()
