@@ -18,7 +18,7 @@ from agent_consensus.errors import (
     PermitUnavailableError,
     ReviewExpiredError,
 )
-from agent_consensus.formats.escape import printable
+from agent_consensus.formats.escape import concat
 from agent_consensus.formats.names import decode_name
 from agent_consensus.formats.transcripts import Transcript
 
@@ -105,4 +105,5 @@ def permit_error(
 ) -> E:
     """Create the error that explains why a tool call must not run."""
     phrase = _PHRASES[kind].format(agent=decode_name(f"{agent!s:.256}"), tool=f"{tool!s:.256}")
-    return kind(printable(f"{phrase}: {detail}"), reasons=reasons, proposal_id=proposal_id)
+    message = concat(phrase, ": ", detail if isinstance(detail, str) else str(detail))
+    return kind(str(message), reasons=reasons, proposal_id=proposal_id)

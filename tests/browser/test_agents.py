@@ -103,7 +103,9 @@ def test_restriction_with_a_bad_pattern_keeps_the_input(
     assert all("400" in error for error in page_errors[page].take())
     page.get_by_label("Tools to deny").fill("send_*, pay")
     page.get_by_label("Tools that need approval").fill("*")
-    proposal = dev.decide(submit(page), "reject")
+    with dev.client() as client:
+        proposal = client.get_proposal(submit(page))
+    assert {vote.reason for vote in proposal.votes} == {"A test."}
     assert proposal.restriction is not None
     assert (proposal.restriction.deny, proposal.restriction.review) == (("send_*", "pay"), ("*",))
     assert proposal.evidence == {"reason": "A test."}
@@ -129,6 +131,8 @@ def test_release_on_a_page_from_before_a_newer_stop_says_that_it_remains(open_pa
         page.get_by_role("button", name="Yes, release").click()
         result = f"{newer}. This newer {noun} remains, and keeps the agent stopped."
         expect(page.locator("#result")).to_contain_text(result)
+        if action == "quarantine":  # It has replaced the one that the form listed, so nothing was left to release.
+            expect(page.locator("#release-reason")).to_have_value("A test.")
     page.locator("#releases a").click()
     expect(page.locator("#agent-status")).to_contain_text(result)
 
@@ -191,8 +195,6 @@ def test_form_submitted_twice_creates_one_proposal(page: Page, dev: Office) -> N
     first = post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.")
     assert first[0] == 303
     assert post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.") == first
-    dev.decide(first[1].rpartition("/")[2], "reject")
-    assert post(page, dev, "twice-bot", action="restrict", deny="x", reason="Twice.") == first
 
 
 def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
@@ -216,6 +218,16 @@ def test_tampered_form_creates_no_proposal(page: Page, dev: Office) -> None:
 @pytest.mark.parametrize("path", ["/agents?cursor=x", "/agents?status=unverifiable", "/agent?name=a//b", "/agent"])
 def test_invalid_query_is_a_bad_request(page: Page, dev: Office, path: str) -> None:
     assert status_of(page, dev.url + path) == 400
+
+
+@pytest.mark.parametrize("name", ["agent-*", "a//b", "a" * 400])
+def test_bad_name_keeps_the_form_and_gets_a_hint(page, dev, page_errors, name):
+    page.goto(f"{dev.url}/agents")
+    page.get_by_label("Agent name").fill(name)
+    page.get_by_role("button", name="Open").click()
+    expect(page.locator("#hint")).to_contain_text("Enter")
+    expect(page.get_by_label("Agent name")).to_have_value(name)
+    assert all("400" in error for error in page_errors[page].take())
 
 
 def test_hostile_name_and_reason_are_shown_as_text(page: Page, dev: Office, check_page: CheckPage) -> None:

@@ -199,6 +199,7 @@ def test_incident_is_one_item_with_its_reports_and_what_followed(page, console, 
     expect(page.locator("#agent-status")).to_contain_text("agent-12 is quarantined")
     expect(page.locator(f"#incident-{third}")).to_contain_text("Superseded")
     expect(page.locator("#execution")).to_contain_text("Executed: yes")
+    assert "another report of this incident" in " ".join(cluster.acp("show", third).out.split())
     release = client.propose("release", "agent-12")
     cluster.approve(release)
     expect(page.locator(f"#incident-{release.id}")).to_contain_text("release agent-12")

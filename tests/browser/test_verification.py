@@ -63,6 +63,8 @@ def test_verification_with_an_altered_decision_links_the_entry_and_the_proposal_
     page.go_back()
     page.get_by_role("link", name="prop-0002").click()
     expect(page.locator("h1")).to_contain_text("agent-2")
+    page.get_by_role("link", name="Cluster").click()
+    expect(page.locator("#problems #copy-node-1")).to_contain_text("its copy of the audit log is invalid")
 
 
 def test_node_that_exits_with_a_damaged_log_is_named_on_its_host_until_it_is_repaired(

@@ -24,8 +24,8 @@ from replication.errors import MAX_TIME_MS, UsageError
 MAX_SEARCH_LENGTH: Final = 200
 """The maximum length of a search, in characters."""
 
-_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}(?:-[0-9]{2}(?: [0-9]{2}:[0-9]{2}(?::[0-9]{2})?)?)?")
-_TERM: Final = re.compile(rf"(?:prop-0*([0-9]{{1,15}})|({_DATE.pattern})(?: utc)?|(\S+))(?!\S)")
+_DATE: Final = re.compile(r"[0-9]{4}-[0-9]{2}(?:-[0-9]{2}(?:[ t][0-9]{2}:[0-9]{2}(?::[0-9]{2})?)?)?")
+_TERM: Final = re.compile(rf"(?:prop-0*([0-9]{{1,15}})|({_DATE.pattern})(?: utc|z)?|(\S+))(?!\S)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,7 @@ class Search:
             text,
             words=tuple(word for _, _, word in terms if word),
             ids=tuple(format_proposal_id(int(number)) for number, _, _ in terms if number),
-            dates=tuple(date for _, date, _ in terms if date),
+            dates=tuple(date.replace("t", " ") for _, date, _ in terms if date),
         )
 
     def __bool__(self) -> bool:

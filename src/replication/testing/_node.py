@@ -52,6 +52,7 @@ from replication.protocol.ledger.tool_calls.pending import find_call
 from replication.protocol.schema.approvers import Approval, DeviceSigned
 from replication.protocol.schema.free_text import mask_reason
 from replication.protocol.schema.tool_calls.call_details import CallDetails
+from replication.protocol.schema.tool_calls.charges import Charge
 from replication.protocol.schema.tool_calls.explanations import Excerpt
 from replication.protocol.schema.tool_calls.grants import Grant, value_text
 from replication.protocol.schema.tool_calls.permits import PermitVerdict
@@ -224,6 +225,9 @@ class _NoVerdictLog(VerdictKeeper):
         details: Sequence[CallDetails],
     ) -> None:
         self._count += len(verdicts)
+
+    def add_limit_values(self, values: Sequence[tuple[Charge, str]], now_ms: int) -> None:
+        """Store nothing, because this node never restarts."""
 
 
 def _no_host() -> NoReturn:

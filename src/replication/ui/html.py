@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import markupsafe
 
-from agent_consensus.formats.escape import concat, printable
+from agent_consensus.formats.escape import concat, printable, printable_message
 from agent_consensus.formats.names import lineage
 from replication._util.files import write_file
 from replication._util.paths import make_directory
@@ -55,8 +55,8 @@ def text(value: object) -> Markup:
 
 
 def lines(typed: str) -> Markup:
-    """Return text that a person has typed as escaped HTML that keeps its line breaks."""
-    return join(re.split(r"\r?\n", typed), Markup("<br>"))
+    """Return text that a person has typed as escaped HTML that keeps its line breaks and backslashes."""
+    return join(map(printable_message, re.split(r"\r?\n", typed)), Markup("<br>"))
 
 
 def brand(cluster: str) -> str:

@@ -124,3 +124,41 @@ def test_operators_at_their_own_consoles_share_a_renewal_and_a_release(cluster: 
         (kept,) = (hold for hold in client.holds("a") if not hold.pending)
         assert kept.restriction == Restriction(("send_*",))
         assert sum(item.action == "release" for item in client.list_proposals()) == 1
+
+
+def test_operators_share_a_restriction_and_finish_a_quarantine_without_a_second_one(cluster):
+    config = ClientConfig.from_directory(cluster.directory)
+    with ExitStack() as stack:
+        client = stack.enter_context(cluster.client())
+        visitors = [stack.enter_context(served_console(config, node)).visitor() for node in cluster.ids[:3]]
+        for visitor, tools in zip(visitors, ("send_*, pay", "pay send_*", "send_*,pay"), strict=True):
+            form = {"key": visitor.key("/agent?name=a"), "nonce": tools, "action": "restrict", "reason": tools}
+            response = visitor.request("/agent?name=a", form | {"deny": tools})
+            assert response.headers["location"].endswith("/proposals/prop-0001")
+        assert client.get_proposal("prop-0001").approved
+
+        report = client.propose("quarantine", "a", {"score": 1}, incident="leak").id
+        cluster.settle()
+        for node in cluster.ids[:2]:
+            client.vote(report, "approve", node=node)
+        until(lambda: "1 more approval needed" in visitors[2].request("/agent?name=a").text)
+        press(visitors[2], "a", ">Quarantined<")
+        assert (client.get_proposal(report).approved, client.summary().total_proposals) == (True, 2)
+
+
+def test_stop_without_a_quorum_keeps_the_reason_and_says_to_press_again(cluster):
+    with served_console(ClientConfig.from_directory(cluster.directory), "node-1") as console:
+        visitor = console.visitor()
+        form = {"key": visitor.key("/agent?name=a"), "reason": "It leaks."}
+        cluster.kill("node-3", "node-4")
+        until(lambda: "No quorum" in visitor.request("/agent?name=a").text)
+        response = visitor.request("/stop?name=a", form)
+        assert response.status == 503
+        assert 'value="It leaks."' in response.text
+        assert "Press the button again" in response.text
+        cluster.start_node("node-3")
+        until(lambda: "Still running" in visitor.request("/agent?name=a").text)
+        assert visitor.request("/stop?name=a", form).status == 303
+        with cluster.client() as client:
+            [stop] = client.list_proposals("open")
+        assert [vote.reason for vote in stop.votes] == ["It leaks."]

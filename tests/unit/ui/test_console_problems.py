@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from agent_consensus.calls import permit_error
 from replication.cli.common.main import main
+from replication.enforcer.permits.refusals import rejection_error
 from replication.enforcer.sidecar.adapter import error_response
 from replication.errors import ConflictError, PermitDeniedError, UnavailableError, UsageError
 from replication.protocol.schema.restrictions import Restriction, restriction_error
@@ -50,4 +52,10 @@ def test_reason_of_two_lines_reaches_the_agent_with_one_backslash() -> None:
 
 
 def test_reason_of_two_lines_has_two_lines_of_text_on_a_page() -> None:
-    assert lines("<b>one\r\ntwo\u202e") == r"&lt;b&gt;one<br>two\u202e"
+    assert lines("<b>one\r\nC:\\two\u202e") == r"&lt;b&gt;one<br>C:\two\u202e"
+
+
+def test_typed_reason_reaches_the_model_as_one_line_with_its_own_backslashes() -> None:
+    call = SimpleNamespace(agent="a", tool="pay")
+    error = rejection_error(call, "prop-0001", {"@anna": "one\r\nC:\\tmp \x1b"}, 1)
+    assert json.loads(error_response(error).body)["message"].endswith(r"(@anna: one C:\tmp \x1b)")

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from replication.errors import CallerError
+from replication.ui.console.context import Console, NotSignedInError
 from replication.ui.console.sessions import LINK_SECONDS, SessionStore
 
 
@@ -72,3 +74,9 @@ def test_session_file_is_stored_and_loaded_securely(tmp_path: Path) -> None:
 def test_session_store_rejects_names_that_are_unsafe_as_file_names(tmp_path: Path, name: str) -> None:
     with pytest.raises(CallerError, match="Invalid name"):
         SessionStore(tmp_path).invite(name)
+
+
+def test_page_whose_session_ends_while_it_is_read_asks_to_sign_in():
+    console = Console(Mock(), "http://localhost/base", lambda _: Mock(user=lambda _: None))
+    with pytest.raises(NotSignedInError):
+        console.render(Mock(scope={"started": 0.0}), "agent.html")

@@ -62,7 +62,7 @@ def _proposal_fields(proposal: ProposalInfo, deciders: Deciders) -> dict[str, ob
         "proposed": f"{ago(proposal.created_ms)}, by {status.on_behalf(proposal.proposer_id, proposal.requested_by)}",
         "result": label("pending") if is_open else f"{label(status.state(proposal))}, {ago(proposal.decided_ms)}",
         "closed by": status.on_behalf(proposal.proposer_id, tally.requested_by) if tally and tally.requested_by else "",
-        "reason": "" if tally is None else status.no_quorum_reason(tally),
+        "reason": status.ending_reason(proposal),
         "tally": describe_tally(proposal, deciders),
         "progress": outlook(proposal, deciders, host_time_ms()),
         "at deadline": status.outcome_at_deadline(proposal) if is_open else "",

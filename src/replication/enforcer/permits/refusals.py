@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from agent_consensus.calls import NOT_APPROVED_IN_TIME, ToolCall, permit_error
+from agent_consensus.formats.escape import printable_message
 from agent_consensus.formats.names import AGENT_FORM, is_agent
 from agent_consensus.pending import PendingCall
 from agent_consensus.results import AgentStatus
@@ -141,4 +142,5 @@ def rejection_error(call: ToolCall, proposal_id: str, reasons: dict[str, str], m
     detail = ", ".join([f"{proposal_id} was denied in review", *sorted(set(of_voters.values()))])
     if of_approvers:
         detail += f" ({summarize_reasons(of_approvers)})"
-    return call_error(PermitDeniedError, call, truncate_text(detail), of_voters | of_approvers, proposal_id)
+    typed = printable_message(truncate_text(" ".join(detail.split())))  # It is prose, and quotes no values.
+    return call_error(PermitDeniedError, call, typed, of_voters | of_approvers, proposal_id)

@@ -262,8 +262,10 @@ class Console:
 
     def render(self, request: Request, template: str, *, status_code: int = 200, **context: Any) -> HTMLResponse:
         """Render a page. Templates also receive `user`, `now_ms`, `is_verified` and `path`, relative to the console."""
+        is_public = "started" not in request.scope or template in ("sign_in.html", "problem.html")
         shared = {
-            "user": self.sign_in.user(request),
+            # The session can end while a page is being read.
+            "user": self.sign_in.user(request) if is_public else self.require_user(request),
             "now_ms": host_time_ms(),
             "is_verified": self.cache.is_verified(since=request.scope.get("started", math.inf)),
             "path": request.url.path.removeprefix(self.base_path),

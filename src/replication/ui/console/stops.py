@@ -146,6 +146,16 @@ def stop_to_join(proposals: Sequence[ProposalInfo], rules: ClusterRules, now_ms:
     return min(usable, key=_number, default=None)
 
 
+def decided_by(voters: Sequence[str], cache: ConsoleCache, agent: str) -> ProposalInfo | None:
+    """Return the oldest open quarantine of an agent that the approvals of some voters would pass at once, or None."""
+    for item in cache.open:
+        if voters and item.verified and (item.action, item.target) == (QUARANTINE, agent):
+            plan = plan_approvals(item, cache.deciders, by_hand=True)
+            if plan and all(len({*voters} & {*need.voters}) >= need.count for need in plan.conditions):
+                return item
+    return None
+
+
 def stops_to_approve(proposals: Sequence[ProposalInfo], joined: ProposalInfo) -> list[ProposalInfo]:
     """Return the proposals that one press approves, which include the stop `joined`.
 

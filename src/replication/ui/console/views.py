@@ -27,11 +27,11 @@ from replication.ui.text.calls import call_parts, render_call
 from replication.ui.text.describe import Description
 from replication.ui.text.labels import label, tone, word_for
 from replication.ui.text.status import (
+    ending_reason,
     execution_status,
     find_vote,
     is_superseded,
     missing_vote,
-    no_quorum_reason,
     state,
 )
 from replication.ui.text.votes import describe_followed, describe_needs
@@ -244,7 +244,7 @@ def steps(
     if proposal.tally is None:
         yield Step("decided", "waiting", describe_needs(proposal, deciders))
     else:
-        yield Step("decided", "done", " ".join((label(state(proposal)), no_quorum_reason(proposal.tally))).strip())
+        yield Step("decided", "done", " ".join((label(state(proposal)), ending_reason(proposal))).strip())
     if (
         ruled_as(proposal.action) != PERMIT
         and (proposal.approved or not proposal.decided)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -76,7 +77,9 @@ def hold_reasons(hold: HoldDetail) -> list[Remark]:
         return typed or [Remark("", "No reason was given.")]
     with suppress(ValueError):  # Evidence without a reason is shown as it is.
         fields = msgspec.json.decode(hold.reason, type=dict[str, object])
-        return [Remark(hold_proposer(hold), render_value(fields)), *typed]
+        is_renewal = re.fullmatch(r'{"renews":"(prop-[0-9]+)"}', hold.reason)
+        text = f"Renews {is_renewal[1]}." if is_renewal else render_value(fields)
+        return [Remark(hold_proposer(hold), text), *typed]
     author = "" if hold.is_from_genesis else hold_proposer(hold)
     return [Remark(author, hold.reason, not (hold.is_automatic or hold.is_from_genesis)), *typed]
 

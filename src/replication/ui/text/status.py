@@ -162,6 +162,13 @@ def _noun(proposal: ProposalInfo) -> str:
     return "call" if proposal.kind is ProposalKind.CALL else "proposal"
 
 
+def ending_reason(proposal: ProposalInfo) -> str:
+    """Explain why a proposal ended without a decision of its own, or return "" if it has one or is open."""
+    if is_superseded_report(proposal):
+        return "another report of this incident was approved first"
+    return "" if proposal.tally is None else no_quorum_reason(proposal.tally)
+
+
 def no_quorum_reason(tally: TallyInfo) -> str:
     """Explain why a vote ended with `no_quorum`, or return "" for any other decision."""
     if tally.decision is not Decision.NO_QUORUM:

@@ -27,6 +27,7 @@ from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import RELEASE, RESTRICT
 from replication.consensus.model import VoteValue
 from replication.errors import CallerError, ConflictError, ReplicationError, UsageError
+from replication.protocol.schema.restrictions import Restriction
 from replication.ui.activity.agents import STATUSES, AgentFilter, AgentPage, branch_of, get_agent, list_agents
 from replication.ui.activity.calls import CallFilter, CallPage, list_calls
 from replication.ui.activity.releases import recent_releases, renew_restrictions, to_renew
@@ -63,13 +64,15 @@ def routes(console: Console) -> list[Route]:
     )
     return [
         Route("/agents", partial(_show_list, console)),
-        Route("/agent", partial(_show_agent, console)),
+        Route("/agent", partial(show_agent, console)),
         Route("/agent", partial(_propose, console), methods=["POST"]),
     ]
 
 
-async def _show_list(console: Console, request: Request) -> Response:
-    search = request.query_params.get("name", "").strip()
+async def _show_list(console: Console, request: Request, hint: str = "") -> Response:
+    """Render the list of agents. With a `hint`, the parameter `name` is what the user has typed as an exact name."""
+    typed = request.query_params.get("name", "").strip()
+    search = "" if hint else typed
     wanted = request.query_params.get("status", "")
     if wanted and wanted not in STATUSES:
         raise HTTPException(400, f"Unknown status {wanted!r:.80}. Use {', '.join(STATUSES)}.")
@@ -78,6 +81,9 @@ async def _show_list(console: Console, request: Request) -> Response:
     return console.render(
         request,
         "agents.html",
+        status_code=400 if hint else 200,
+        typed=typed,
+        hint=hint,
         page=page,
         cursor=request.query_params.get("cursor", ""),
         search=search,
@@ -107,11 +113,21 @@ def agent_name(request: Request) -> str:
     return name
 
 
-async def _show_agent(
-    console: Console, request: Request, form: Mapping[str, str] | None = None, error: ReplicationError | None = None
+async def show_agent(
+    console: Console,
+    request: Request,
+    form: Mapping[str, str] | None = None,
+    error: ReplicationError | None = None,
+    after: str = "",
 ) -> Response:
-    """Render the page of an agent. After a failed `form`, it has the entered values and the `error`."""
-    name = agent_name(request)
+    """Render the page of an agent. After a `form` that had no effect, it has the entered values and any `error`."""
+    try:
+        name = agent_name(request)
+    except HTTPException as mistake:
+        if "typed" not in request.query_params:
+            raise
+        return await _show_list(console, request, mistake.detail)
+    form = form or {}
     details = await get_agent(console.client, name, console.cache.ask)
     agent_filter = AgentFilter.below(name)
     listed = {call.proposal_id for call in details.pending_calls}
@@ -122,7 +138,8 @@ async def _show_agent(
         look_up(console.client, name),
         recent_releases(console.cache.ask, name, console.cache.open),
     )
-    seen = request.query_params.get("seen", "")
+    seen = form.get("keep") or form.get("seen") or request.query_params.get("seen", "")
+    after = after or request.query_params.get("after", "")
     return console.render(
         request,
         "agent.html",
@@ -135,12 +152,13 @@ async def _show_agent(
         pending_arguments={item.id: item.evidence.get("arguments") for item in pending if item.evidence},
         agent_filter=agent_filter,
         parents=lineage(name)[1:-1][::-1],
-        form=form or {},
+        form=form,
         problem=error and explain(error),
         releases=releases,
-        after=request.query_params.get("after", ""),
+        after=after,
+        source=console.url("/agent", name=name, cursor=request.query_params.get("cursor"), after=after, seen=seen),
         status_now=describe_status(name, details.agent.holds, int(seen) if _NUMBER.fullmatch(seen) else 0),
-        nonce=form["nonce"] if form else new_request_id(),  # A retry must lead to the same proposal.
+        nonce=form.get("nonce") or new_request_id(),  # A retry must lead to the same proposal.
         max_reason=MAX_TEXT,
     )
 
@@ -165,28 +183,53 @@ async def _propose(console: Console, request: Request) -> Response:
         raise HTTPException(400, "The submitted form is incomplete. Go back, reload the page, and try again.")
     try:
         if is_release:
-            return await _release(console, user, name, int(seen), form)
+            return await _release(console, request, name, int(seen), form)
         return await _restrict(console, user, name, form)
     except ReplicationError as error:
-        return await _show_agent(console, request, form, error)
+        return await show_agent(console, request, form, error)
 
 
 async def _restrict(console: Console, user: ConsoleUser, name: str, form: Mapping[str, str]) -> Response:
     deny, review = _patterns(form.get("deny", "")), _patterns(form.get("review", ""))
     if not (deny or review):
         raise UsageError("The restriction names no tool. Enter a tool to deny, or a tool that needs approval.")
-    evidence = {"reason": _reason(form, is_required=True)}
-    request_id = _request_id(name, form)
-    proposal = await console.propose(user, RESTRICT, name, evidence, deny=deny, review=review, request_id=request_id)
+    reason = _reason(form, is_required=True)
+    wanted = Restriction(tuple(deny), tuple(review))
+    if (proposal := await _open_restriction(console, user, name, wanted)) is None:
+        options = {"deny": deny, "review": review, "request_id": _request_id(name, form)}
+        own = await console.propose(user, RESTRICT, name, {"reason": reason}, **options)
+        # An older one is preferred, so that simultaneous presses end up approving the same proposal.
+        if (proposal := await _open_restriction(console, user, name, wanted)) is None:
+            return console.redirect(f"/proposals/{own.id}")
+    await console.approve(user.voters, proposal, reason)  # Its page shows a failed vote.
     return console.redirect(f"/proposals/{proposal.id}")
 
 
-async def _release(console: Console, user: ConsoleUser, name: str, seen: int, form: Mapping[str, str]) -> Response:
+async def _open_restriction(console: Console, user: ConsoleUser, name: str, wanted: Restriction) -> ProposalInfo | None:
+    """Return the oldest open restriction of an agent that has the wanted patterns, and that the user can approve."""
+    for hold in (await console.cache.ask(ListHoldsRequest(name))).items:
+        if hold.pending and hold.target == name and _is_same(hold.restriction, wanted):
+            proposal = await console.find_proposal(hold.proposal_id)
+            is_wanted = proposal.verified and proposal.target == name and _is_same(proposal.restriction, wanted)
+            if is_wanted and not proposal.decided and not _opposes(user.voters, proposal):
+                return proposal
+    return None
+
+
+def _is_same(restriction: Restriction | None, wanted: Restriction) -> bool:
+    return restriction is not None and ({*restriction.deny}, {*restriction.review}) == (
+        {*wanted.deny},
+        {*wanted.review},
+    )
+
+
+async def _release(console: Console, request: Request, name: str, seen: int, form: Mapping[str, str]) -> Response:
     """Approve the release of an agent's holds up to `seen`, which all operators share."""
+    user = console.require_user(request)
     reason = _reason(form, is_required=bool(user.voters) and console.cache.rules.approval.needs_reason(RELEASE))
     holds = await console.cache.ask(ListHoldsRequest(name))
     if holds.verified and not any(hold.target == name and hold.number <= seen for hold in holds.items):
-        return console.redirect("/agent", name=name, after="stale", seen=seen)
+        return await show_agent(console, request, form, after="stale")
     if "keep" in form and not await _renew(console, user, name, seen, reason):
         return console.redirect("/agent", name=name, after="renewal")
     proposal = await console.propose(user, RELEASE, name, incident=SHARED_RELEASE, seen=seen)

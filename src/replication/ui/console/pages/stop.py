@@ -27,12 +27,13 @@ from replication.api.client import new_request_id
 from replication.api.messages.agents import GetAgentRequest, HoldDetail
 from replication.api.messages.voting import GetSummaryRequest, ProposalInfo
 from replication.consensus.model import ProposalAction
+from replication.errors import CallerError, ReplicationError, UnavailableError
 from replication.protocol.schema.approvers import DEVICE_REQUEST_TTL_MS, Approval, DeviceSigned, RequestStop
 from replication.protocol.schema.proposals import STOP_PREFIX
 from replication.ui.console.context import Console, ConsoleUser
 from replication.ui.console.devices import decode_signed, forward_statement
-from replication.ui.console.pages.agents import agent_name
-from replication.ui.console.stops import needs_stop, stop_state, stop_to_join, stops_to_approve
+from replication.ui.console.pages.agents import agent_name, show_agent
+from replication.ui.console.stops import decided_by, needs_stop, stop_state, stop_to_join, stops_to_approve
 from replication.ui.text.status import find_vote
 
 MAX_READS: Final = 4
@@ -54,7 +55,13 @@ async def _press(console: Console, request: Request) -> Response:
         return Response(encode(await _records_to_sign(console, user, agent, form)), media_type="application/json")
     if not user.may_propose:
         raise HTTPException(403, "Your sign-in does not allow you to stop an agent. Ask an approver or an operator.")
-    was_needed = await _stop_as_operator(console, user, agent, reason=form.get("reason", "").strip())
+    try:
+        was_needed = await _stop_as_operator(console, user, agent, reason=form.get("reason", "").strip())
+    except (HTTPException, ReplicationError) as error:
+        problem = error.detail if isinstance(error, HTTPException) else str(error)
+        advice = "Your vote is not confirmed. Press the button again, which has kept your reason."
+        kind = CallerError if isinstance(error, CallerError) else UnavailableError
+        return await show_agent(console, request, form, kind(f"{problem} {advice}"))
     return console.redirect("/agent", name=agent, after="" if was_needed else "stale")
 
 
@@ -67,6 +74,11 @@ async def _stop_as_operator(console: Console, user: ConsoleUser, agent: str, rea
     if stops == []:
         return False
     if stops is None:
+        # A new stop would stay open beside a quarantine that needs no more than this operator's votes.
+        if decisive := decided_by(user.voters, console.cache, agent):
+            await console.approve(user.voters, await console.find_proposal(decisive.id), reason)
+            if not needs_stop(await _read_holds(console, agent)):
+                return True
         new_id = await _propose_stop(console, user, agent)
         stops = await _find_stops(console, agent, new_id)
     problems = [await console.approve(user.voters, stop, reason) for stop in stops or ()]  # A success is "".

@@ -13,6 +13,7 @@ from replication.ui.console.verification import Verifier
 def routes(console: Console) -> list[Route]:
     """Return the routes of the Verification page."""
     verifier = Verifier(console.client)
+    console.templates.globals.update(verifier=verifier)
 
     async def show(request: Request) -> Response:
         """Serve the progress or the result of the latest verification."""
