@@ -25,6 +25,7 @@ from replication.api.client import Client, ClientConfig
 from replication.api.methods import CALLS
 from replication.cli.common.main import ExitCode
 from replication.errors import RemoteError
+from replication.node.setup.directory import DAMAGE_FILE
 from replication.protocol.crypto.pki import key_digest
 from replication.protocol.crypto.roles import Role
 
@@ -211,12 +212,16 @@ def test_expired_or_foreign_tls_certificate_is_rejected_by_cli_and_node(
 
 
 def assert_start_fails(node_dir: Path, code: ExitCode, *fragments: str) -> None:
-    """Assert that `acp node run` fails with the given exit code and message fragments, and changes no file."""
-    before = {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()}
+    """Assert that `acp node run` fails with an exit code and message fragments. It may only leave a note of damage."""
+
+    def files() -> dict[Path, bytes]:
+        return {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file() and path.name != DAMAGE_FILE}
+
+    before = files()
     run = run_acp("node", "run", "--node-dir", str(node_dir))
     assert (run.code, run.out) == (code, "")
     assert [fragment for fragment in (*fragments, "error: ") if fragment not in run.err] == [], run.err
-    assert {path: path.read_bytes() for path in node_dir.rglob("*") if path.is_file()} == before
+    assert files() == before
 
 
 def test_node_explains_why_its_directory_is_invalid(tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ def plan_approvals(
             replace(group, voters=tuple(name for name in group.voters if name not in unable))
             for group in trial.missing_from_groups(devices)
         )
-        conditions = [*groups, trial.approvals_to_pass(able, at_once=at_once), *required]
+        conditions = [*groups, *required, trial.approvals_to_pass(able, at_once=at_once)]
         return ApprovalPlan(_essential(conditions), tuple(sorted(voters))) if _are_possible(conditions) else None
 
     # Each further plan also relies on the next voters that wait for the fewest approvers.

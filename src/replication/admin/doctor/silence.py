@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from replication._util.addresses import split_address
-from replication._util.files import read_binary
+from replication._util.files import read_file
 from replication.api.client import AsyncClient, ClientConfig, Endpoint
 from replication.api.client.status import outvoted
 from replication.api.client.witnesses import confirmed
@@ -76,7 +76,7 @@ def noted_damage(config: ClientConfig, silent: Iterable[str]) -> dict[str, str]:
         note = config.sockets[node].with_name(DAMAGE_FILE)
         with suppress(OperatorError, OSError):
             if NodeDirectory(note.parents[1]).ledger.stat().st_mtime <= note.stat().st_mtime:  # Else it was restored.
-                errors[node] = read_binary(note, MAX_NOTE_BYTES).decode(errors="replace")
+                errors[node] = read_file(note, MAX_NOTE_BYTES).decode()
     return errors
 
 

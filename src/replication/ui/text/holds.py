@@ -118,9 +118,7 @@ def describe_status(target: str, holds: Sequence[HoldInfo], seen: int = 0) -> li
     """
     in_force = [hold for hold in holds if not hold.pending]
     if not in_force:
-        return [
-            "No hold on * is in force. The holds on single agents remain." if target == "*" else f"{target} is active."
-        ]
+        return ["No hold on * is in force. Other holds remain." if target == "*" else f"{target} is active."]
     strictest = min(in_force, key=lambda hold: HOLD_ACTIONS.index(hold.action))
     label = hold_label(strictest, with_target=strictest.target != target)
     lines = [f"{target} is {_STATUSES[strictest.action]} by {label}."]

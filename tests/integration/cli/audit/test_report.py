@@ -58,7 +58,7 @@ def test_report_from_export_prints_text_and_json_statistics(exported: Path, caps
 def test_report_shows_voter_agreement_and_individual_votes(exported: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(arguments(exported)) == ExitCode.OK
     shown = capsys.readouterr().out
-    assert re.search(r"^ *node-2 +0\.75 +- +1\.00", shown, re.MULTILINE), shown
+    assert re.search(r"^ *node-2 +75% +- +100%", shown, re.MULTILINE), shown
     assert main(arguments(exported, "--voter", "node-1")) == ExitCode.OK
     assert re.search(r"prop-0001 .* approve", capsys.readouterr().out)
     assert main(arguments(exported, "--voter", "nobody")) == ExitCode.USAGE

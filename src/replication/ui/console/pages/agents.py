@@ -216,11 +216,8 @@ async def _open_restriction(console: Console, user: ConsoleUser, name: str, want
     return None
 
 
-def _is_same(restriction: Restriction | None, wanted: Restriction) -> bool:
-    return restriction is not None and ({*restriction.deny}, {*restriction.review}) == (
-        {*wanted.deny},
-        {*wanted.review},
-    )
+def _is_same(found: Restriction | None, wanted: Restriction) -> bool:
+    return found is not None and set(found.deny) == set(wanted.deny) and set(found.review) == set(wanted.review)
 
 
 async def _release(console: Console, request: Request, name: str, seen: int, form: Mapping[str, str]) -> Response:
