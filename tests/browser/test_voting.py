@@ -176,6 +176,6 @@ def test_console_escapes_malicious_evidence_and_works_without_javascript(
     plain.get_by_role("button", name="Yes, abstain").click()
     expect(plain.locator("#voted")).to_contain_text("Voted to abstain")
     plain.locator("#voted a").click()
-    expect(plain.get_by_role("status")).to_contain_text("node-3 votes abstain")
+    expect(plain.locator("#progress")).to_contain_text("node-3 votes abstain")
     assert plain.locator("main img, main script, main b > b").count() == 0
     expect(page.get_by_role("main")).to_contain_text("Abstained")

@@ -97,6 +97,7 @@ def propose_the_next_version(cluster: Cluster, file: Path) -> str:
     return str(result.json["id"])
 
 
+@pytest.mark.slow
 def test_rolling_upgrade_loses_no_decisions(releases: list[dict[str, str]], tmp_path: Path) -> None:
     old, new = releases
     decisions: dict[str, Decision] = {}

@@ -550,6 +550,7 @@ def test_restore_of_the_first_voters_keys_after_growth_signs_nothing(site: Site)
         assert ledger.height == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["host", "snapshot"])
 def test_restore_killed_at_any_write_can_be_repeated_and_leaves_one_history(site: Site, loss: str) -> None:
     with site.running() as ledger:

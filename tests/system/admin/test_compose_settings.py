@@ -89,6 +89,7 @@ def test_setup_refuses_only_a_change_that_it_would_ignore(host: Host) -> None:
     assert "It was: agent-9" in host.refusal("setup")
 
 
+@pytest.mark.slow
 def test_voter_refuses_another_name_and_sidecar_gets_the_listed_agents(host: Host) -> None:
     def agents(*options: str) -> list[str]:
         joined = host.acp("join", "--dir", "/var/lib/acp/client", "--json", *options)

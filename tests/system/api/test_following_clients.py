@@ -114,6 +114,7 @@ def repair_command(message: str, endpoint: str) -> list[str]:
     return [*shlex.split(named[1]), endpoint]
 
 
+@pytest.mark.slow
 def test_clients_survive_the_replacement_of_their_only_voter(clients: Clients) -> None:
     cluster = clients.cluster
     late_viewer = cluster.client("viewer", "late-viewer")

@@ -122,6 +122,7 @@ def test_approve_in_the_inbox_decides_only_the_confirmed_calls(cluster: Cluster,
     assert cluster.acp("deny", calls[0]).code == ExitCode.CONFLICT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_asked", [False, True])
 def test_grant_by_two_approvers_is_one_proposal_that_one_revokes(
     cluster: Cluster, permits: PermitClient, is_asked: bool

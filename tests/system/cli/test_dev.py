@@ -215,6 +215,7 @@ def test_dev_goes_from_a_click_for_each_call_to_a_policy_that_reloads_on_save(tm
         assert outcome("send_email", to="ana@example.com") == "allow"
 
 
+@pytest.mark.slow
 def test_dev_after_sigkill_leaves_no_process_and_restarts_same_cluster_enforcing(tmp_path: Path) -> None:
     with dev_cluster(tmp_path, "--watch") as first:
         with first.client() as client:
@@ -232,6 +233,7 @@ def test_dev_after_sigkill_leaves_no_process_and_restarts_same_cluster_enforcing
     until(lambda: not processes_in(tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP], ids=lambda number: number.name)
 @pytest.mark.parametrize("stage", ["ca", "gate/node.log"], ids=["creating", "starting"])
 def test_dev_signal_during_startup_leaves_no_process_or_partial_cluster(
@@ -246,6 +248,7 @@ def test_dev_signal_during_startup_leaves_no_process_or_partial_cluster(
     assert not directory.exists() or (directory / "node-4/config.toml").exists()
 
 
+@pytest.mark.slow
 def test_dev_port_in_use_fails_and_leaves_no_process(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = str(taken.getsockname()[1])
@@ -255,6 +258,7 @@ def test_dev_port_in_use_fails_and_leaves_no_process(tmp_path: Path) -> None:
     until(lambda: not processes_in(tmp_path))
 
 
+@pytest.mark.slow
 def test_dev_in_ssh_terminal_prints_warning_and_forwarding_and_stops_on_ctrl_c(tmp_path: Path) -> None:
     state = tmp_path / ("deep" * 25)  # The absolute paths of all sockets are too long.
     keyboard, terminal = pty.openpty()

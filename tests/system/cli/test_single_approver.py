@@ -64,6 +64,7 @@ def test_one_approver_allows_a_call_under_count_one(cluster: Cluster, tool: str)
     run_with_one_approver(cluster, tool)
 
 
+@pytest.mark.slow
 def test_one_approver_and_one_voter_unlock_no_stricter_tool(cluster: Cluster) -> None:
     permits = cluster.permits()
     proposals = []
@@ -77,6 +78,7 @@ def test_one_approver_and_one_voter_unlock_no_stricter_tool(cluster: Cluster) ->
     assert not request(cluster, permits, "send", to="ACME")
 
 
+@pytest.mark.slow
 def test_release_and_rule_change_need_a_second_approver(cluster: Cluster) -> None:
     with cluster.client() as client:
         cluster.approve(client.propose("quarantine", "stopped"))

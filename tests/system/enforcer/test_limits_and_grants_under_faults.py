@@ -164,6 +164,7 @@ def test_grant_for_one_address_opens_nothing_else(
     send(granted, "support")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["expiry", "revocation"])
 def test_grant_after_its_end_gives_a_review_while_one_voter_lies_and_one_lags(
     cluster: Cluster, lag: Callable[[], Any], end: str
@@ -254,6 +255,7 @@ def test_limit_without_faults_approves_exactly_the_refunds_that_fit(racers: Race
         assert racers.race(UNDISTURBED, amount) == Counter(PAID=fitting, PERMIT_DENIED=8 - fitting)
 
 
+@pytest.mark.slow
 def test_limit_with_kills_reloads_an_archive_and_restores_is_never_exceeded(
     cluster: Cluster, racers: Racers, tmp_path: Path
 ) -> None:

@@ -129,6 +129,7 @@ def test_malformed_permit_request_does_not_fail_its_batch(
     assert max(proof.size for permit in given for proof in signed_form(permit).verdicts.values()) > 1
 
 
+@pytest.mark.slow
 def test_permit_audit_shows_and_proves_the_decisions_on_reviewed_calls(
     cluster: Cluster, permits: PermitClient, tmp_path: Path
 ) -> None:

@@ -57,6 +57,7 @@ def decide(cluster: Cluster, agent: str, vote: str = "approve") -> None:
     cluster.settle()
 
 
+@pytest.mark.slow
 def test_approved_call_runs_only_at_its_replica_even_after_a_crash(cluster: Cluster) -> None:
     agent = new_agent()
     with running_replica(cluster, agent) as first, running_replica(cluster, agent) as second:
@@ -73,6 +74,7 @@ def test_approved_call_runs_only_at_its_replica_even_after_a_crash(cluster: Clus
         assert pending_ids(cluster, agent) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True], ids=["stopped", "killed"])
 def test_call_of_a_vanished_pod_gets_a_new_review_once_it_has_ended(cluster: Cluster, is_killed: bool) -> None:
     agent = new_agent()

@@ -296,6 +296,7 @@ def test_node_without_upload_answers_other_requests_and_then_gives_the_policy_no
         assert [stream.next_reason(), stream.next_reason()] == [describe(Transcript()), describe(None)]
 
 
+@pytest.mark.slow
 def test_node_after_restart_asks_for_the_transcript_again(cluster: Cluster, client: PermitClient) -> None:
     def attempt() -> results.Permit | None:
         with suppress(PermitError):

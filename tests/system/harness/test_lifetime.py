@@ -55,6 +55,7 @@ def slow(*values: object) -> object:
     return pytest.param(*values, marks=[pytest.mark.slow, pytest.mark.cluster])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "count", "number"),
     [

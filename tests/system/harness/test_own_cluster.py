@@ -82,6 +82,7 @@ def attempts() -> list[Attempt]:
     return read_lines(Path("run/decisions.jsonl"), Attempt)
 
 
+@pytest.mark.slow
 def test_four_voters_of_the_guide_pass_with_a_killed_coordinator(
     guide_command: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -125,6 +126,7 @@ def require_crash(check: dict[str, Any]) -> None:
     assert re.fullmatch(rf"\d+ failures on node-2: raised RuntimeError at threshold_voter.py:{line}: a bug", violation)
 
 
+@pytest.mark.slow
 def test_changed_expectation_and_raising_voter_each_fail_their_check(
     guide_command: list[str], capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -174,6 +174,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield team
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("voters", [4, pytest.param(7, marks=[pytest.mark.slow, pytest.mark.timeout(900)])])
 def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(team: Team, voters: int) -> None:
     cluster = team.cluster
@@ -205,6 +206,7 @@ def test_cluster_grown_under_load_fails_no_call_and_outlives_its_first_voter(tea
     team.order_with_review()
 
 
+@pytest.mark.slow
 def test_successor_from_the_only_voters_backup_keeps_the_phone_and_resets_limits(team: Team, tmp_path: Path) -> None:
     lost = team.cluster
     backup = tmp_path / "node-1.backup"
@@ -218,6 +220,7 @@ def test_successor_from_the_only_voters_backup_keeps_the_phone_and_resets_limits
         team.order_with_review()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_archived", [False, True], ids=["blocks", "checkpoint"])
 def test_decision_of_the_only_voter_is_executed_proved_and_replicated_after_growth(
     is_archived: bool, tmp_path: Path

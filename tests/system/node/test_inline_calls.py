@@ -118,6 +118,7 @@ def test_node_after_slow_evaluations_of_some_enforcers_starts_none_for_another(c
         until(lambda: is_inline(cluster, honest), "the node still evaluates ordinary calls")
 
 
+@pytest.mark.slow
 @pytest.mark.exclusive
 def test_quarantine_while_three_enforcers_send_the_worst_calls_commits_without_a_view_change(cluster: Cluster) -> None:
     stop = Event()

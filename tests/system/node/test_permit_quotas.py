@@ -194,6 +194,7 @@ def test_node_log_has_no_argument_values_and_few_policy_errors(cluster: Cluster)
     assert "scripted_policy.py" in log
 
 
+@pytest.mark.slow
 def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provable(tmp_path: Path) -> None:
     def statuses(agent: str) -> list[str]:
         return [item["status"] for item in single.acp("permits", "--agent", agent, "--json").json["verdicts"]]
@@ -216,6 +217,7 @@ def test_full_verdict_log_keeps_serving_stops_growing_and_keeps_neighbors_provab
         assert (single.node_dir("node-1") / "data" / "verdicts.db").stat().st_size < 16 * 2**20
 
 
+@pytest.mark.slow
 def test_node_after_forward_clock_step_signs_and_commits_verdicts_again(tmp_path: Path) -> None:
     is_ahead = tmp_path / "ahead"
     with provisioned_cluster(tmp_path / "c", start=False, approving=True) as four:

@@ -89,6 +89,7 @@ def wait_for_readers(team: Team, client: Client, first: int) -> None:
     wait_for(lambda: all(row in team.cluster.log("tail") for row in rows), "the followed entries")
 
 
+@pytest.mark.slow
 def test_readers_continue_after_restores_that_lose_a_longer_and_a_shorter_history(team: Team, tmp_path: Path) -> None:
     cluster = team.cluster
     node = tmp_path / "node-1"

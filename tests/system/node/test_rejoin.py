@@ -103,6 +103,7 @@ def revoke(cluster: Cluster, name: str, *nodes: str) -> None:
         add_revoked(NodeDirectory(cluster.node_dir(node)), f"name:{name}")
 
 
+@pytest.mark.slow
 def test_restored_node_adopts_the_revocations_of_its_peers_before_it_serves_clients(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
@@ -148,6 +149,7 @@ def test_restored_node_adopts_the_revocations_of_its_peers_before_it_serves_clie
     wait_for(honest="OK", framed="UNAUTHENTICATED")
 
 
+@pytest.mark.slow
 def test_first_key_cannot_stop_a_node_whose_backup_is_from_before_the_growth(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:

@@ -97,6 +97,7 @@ def site(tmp_path: Path) -> Iterator[CopiedVoter]:
         yield cluster
 
 
+@pytest.mark.slow
 def test_voter_from_before_the_growth_is_stopped_by_a_sidecar_or_a_peer_and_then_catches_up(site: CopiedVoter) -> None:
     site.add("node-2")
     site.quarantine("node-1", "node-2")
@@ -129,6 +130,7 @@ def test_voter_from_before_the_growth_is_stopped_by_a_sidecar_or_a_peer_and_then
     wait_for(lambda: "caught up on" in site.log("node-1"), "the lost blocks")
 
 
+@pytest.mark.slow
 def test_repeated_restore_with_a_clock_that_is_behind_is_stopped_and_the_first_continues(
     site: CopiedVoter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -158,6 +160,7 @@ def test_repeated_restore_with_a_clock_that_is_behind_is_stopped_and_the_first_c
     site.wait_for_status("terminated")
 
 
+@pytest.mark.slow
 def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newest_list(
     site: CopiedVoter, capsys
 ) -> None:
@@ -198,6 +201,7 @@ def test_snapshot_that_lost_a_hold_signs_nothing_is_notified_and_needs_the_newes
     site.wait_for_status("quarantined")
 
 
+@pytest.mark.slow
 def test_doctor_that_saw_a_practice_restore_stops_nothing_and_a_stopped_voter_has_a_way_back(site: CopiedVoter) -> None:
     root = site.root
     for name in "sidecar", "node-1":

@@ -128,6 +128,7 @@ def verdicts_of(cluster: Cluster, *options: str, agent: str = "agent-7") -> Any:
     return cluster.acp("permits", "--agent", agent, "--json", *options).json
 
 
+@pytest.mark.slow
 def test_shadow_mode_blocks_nothing_and_shows_what_it_would_have_decided(cluster: Cluster, metrics: str) -> None:
     with cluster.client() as client:
         assert not [proposal for proposal in client.list_proposals() if proposal.target == "agent-7"]
@@ -246,6 +247,7 @@ def test_findings_reach_approvers_but_neither_the_agent_nor_notifications(enforc
     assert (b"zeppelin" in audit_log, b"Ulan Bator" in audit_log) == (True, False)
 
 
+@pytest.mark.slow
 def test_console_on_a_phone_shows_the_findings_as_text(enforcing: Cluster) -> None:
     chromium = program("chromium")
     permits = enforcing.permits()
@@ -290,6 +292,7 @@ def test_recording_with_a_policy_that_reads_no_transcripts_has_the_first_transcr
     assert [call.transcript for call in run.calls] == [from_messages(CONVERSATION)]
 
 
+@pytest.mark.slow
 def test_shadow_mode_allows_calls_despite_a_broken_policy_but_not_during_an_outage(tmp_path: Path) -> None:
     (tmp_path / "policy.toml").write_text(
         f'{SHADOW}[[check]]\nname = "scripted"\nentry = "tests.support.policy.scripted_policy:check"\n'

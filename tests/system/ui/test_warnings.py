@@ -36,6 +36,7 @@ def examine(cluster: Cluster, watch: Watch, times: int = 1) -> set[tuple[str, st
     return seen
 
 
+@pytest.mark.slow
 def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(approving=True)
     watch = Watch(ClientConfig.from_directory(cluster.directory, "viewer"))
@@ -64,6 +65,7 @@ def test_watch_ignores_a_restart_and_reports_a_stopped_node_and_an_outage(make_c
     until(lambda: not examine(cluster, watch), "all warnings end")
 
 
+@pytest.mark.slow
 def test_watch_with_a_manual_voter_warns_only_once_agents_make_tool_calls(tmp_path: Path) -> None:
     with bank_cluster(tmp_path, policies={"node-4": PolicySettings()}) as cluster:
         watch = Watch(ClientConfig.from_directory(cluster.directory, "viewer"))
@@ -85,6 +87,7 @@ main(["node", "run", "--node-dir", sys.argv[1]])
 """A node that signs and responds as usual, but never proposes a block."""
 
 
+@pytest.mark.slow
 def test_watch_with_reachable_quorum_that_commits_nothing_reports_an_outage(make_cluster: MakeCluster) -> None:
     cluster = make_cluster(start=False)
     watch = Watch(ClientConfig.from_directory(cluster.directory, "viewer"))
@@ -126,6 +129,7 @@ def distort(value: Any, chance: random.Random) -> Any:
     return chance.choice(choices.get(type(value), [value])) if chance.random() < 0.3 else value
 
 
+@pytest.mark.slow
 def test_watch_with_lying_node_blames_no_other_voter_and_hides_nothing(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
