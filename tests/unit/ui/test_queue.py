@@ -29,9 +29,9 @@ from replication.ui.console.cache import INBOX_PAGE_SIZE, ConsoleCache
 from replication.ui.console.context import ConsoleUser
 from replication.ui.console.incidents import fold
 from replication.ui.console.middleware import MAX_BODY_BYTES
-from replication.ui.console.pages.inbox import _find_calls, _following
+from replication.ui.console.pages.inbox import _find_calls, _following, _still_open
 from replication.ui.console.queue import QueueFilter, QueuePage, read_page
-from replication.ui.console.voting import _is_counted, vote_on_calls
+from replication.ui.console.voting import VoteResult, _is_counted, vote_on_calls
 
 EVIDENCE = {"tool": "pay", "arguments": {"amount": 1, "to": "é"}, "context": {}, "enforcer": "host", "call_id": "1"}
 RULES = ClusterRules(protocol_version=4)
@@ -209,3 +209,10 @@ def test_incident_with_a_new_report_is_one_row_that_opens_the_reports_without_a_
     page = asyncio.run(read_page(cache, awaits, QueueFilter(), 0))
     assert (page.proposals, page.others) == ([reports[1]], [])
     assert page.opened_by(reports[1].id, awaits) == ["prop-0002", "prop-0003"]
+
+
+def test_report_of_an_incident_that_was_just_approved_is_not_shown_next():
+    approved = report(1, status=ProposalStatus.EXECUTED, decision=Decision.APPROVED)
+    waiting = [report(2), report(3, "b"), call(4)]
+    assert _still_open(waiting, [VoteResult(approved, VoteValue.APPROVE, "")], RULES) == waiting[1:]
+    assert _still_open(waiting, [VoteResult(report(1), VoteValue.APPROVE, "")], RULES) == waiting

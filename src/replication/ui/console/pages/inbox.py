@@ -23,6 +23,7 @@ from replication.api.messages.voting import ProposalInfo
 from replication.consensus.model import VoteValue
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.tool_calls.commands import MAX_QUOTED_REASON
+from replication.protocol.schema.voting_rules import ClusterRules
 from replication.ui.console.ballots import are_identical, awaits_vote, ballot_for, identical_to
 from replication.ui.console.cache import INBOX_PAGE_SIZE, RECENT_DECISIONS
 from replication.ui.console.context import Console
@@ -70,6 +71,7 @@ async def _page(
     rows_of = partial(page.opened_by, awaits_vote=is_waiting)
     # Tool calls come first, because their agents are waiting. A user who sets a filter has asked only for calls.
     waiting = page.calls + (page.proposals if wanted == QueueFilter() else [])
+    waiting = _still_open(waiting, results, cache.rules)
     opened = _after_vote(waiting, results, following, rows_of) if results else query.getlist("call")
     preview = [] if results else query.getlist("preview") or (rows_of(waiting[0].id) if waiting else [])
     shown = await _find_calls(console, opened or preview)
@@ -146,6 +148,14 @@ async def _reviews(console: Console, calls: Sequence[ProposalInfo]) -> list[tupl
         alike.setdefault((explanations, (call.evidence or {}).get("previous")), []).append(call)
     reviews = await asyncio.gather(*(load_review(console, group[0]) for group in alike.values()))
     return list(zip(alike.values(), reviews, strict=True))
+
+
+def _still_open(
+    waiting: Sequence[ProposalInfo], results: Sequence[VoteResult], rules: ClusterRules
+) -> list[ProposalInfo]:
+    """Leave out the reports of an incident that the user has just approved, which the cache can still have as open."""
+    approved = [result.call for result in results if result.call.approved]
+    return [item for item in waiting if not any(is_one_incident([report, item], rules) for report in approved)]
 
 
 def _after_vote(
