@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 from tests.support.real_cluster import Cluster, wait_for_proposal
 
@@ -20,7 +22,9 @@ def test_decision_yields_identical_audit_logs_and_valid_certificates_on_all_node
         proposal = client.vote(proposal.id, "approve", "seen it", node=node)
 
     exports = manual_cluster.verify()
-    assert len({tuple(lines) for lines in exports.values()}) == 1
+    # The attestation of the end depends on the moment of the export.
+    first, *others = ([json.loads(line) | {"end": None} for line in lines] for lines in exports.values())
+    assert others == [first] * 3
     for node in manual_cluster.ids:
         report = verify_certificate(client.certificate(proposal.id, node=node).text, manual_cluster.genesis)
         assert (report.proposal_id, report.decision, report.authorizes) == (proposal.id, "approved", True)

@@ -123,6 +123,7 @@ def choose_as_asked(scene, text, rng):
     return sorted(chosen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", range(4))
 def test_casting_the_approvals_that_a_page_asks_for_decides_the_proposal(batch):
     asked = 0

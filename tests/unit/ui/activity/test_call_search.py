@@ -49,6 +49,7 @@ def arguments(**values: object) -> Raw:
     return Raw(canonical_json(values))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_forward", [False, True])
 @pytest.mark.parametrize("outcome", ["allowed", "denied", "error"])
 def test_filter_selects_exactly_the_calls_with_that_label(voters: LoggedVoters, outcome: str, is_forward: bool) -> None:
@@ -76,6 +77,7 @@ def test_stream_of_allowed_calls_waits_for_the_approvers(voters: LoggedVoters) -
     assert [first.request, *(call.request for call, _ in asyncio.run(read(cursor)))] == [allowed, approved]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("without_search", [(), ("m1", "m2"), ("m1", "m2", "m3", "m4")])
 def test_search_finds_each_matching_call_once(voters: LoggedVoters, without_search: tuple[str, ...]) -> None:
     voters.without_search.update(without_search)

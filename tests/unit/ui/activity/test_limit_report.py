@@ -53,6 +53,7 @@ def test_report_names_the_voters_that_differ(maxima: tuple[int, ...], left: list
     assert bool(report.blocked) == (left == ["0"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "quorum"), [(4, 3), (5, 4), (6, 4)])
 def test_what_is_left_is_the_most_that_any_quorum_of_verdicts_permits(count: int, quorum: int) -> None:
     for maxima in product((0, 1000, 2000, 3000), repeat=count):
