@@ -22,7 +22,7 @@ from replication.protocol.ledger import quotas
 from replication.protocol.schema.evidence import NO_EVIDENCE
 from replication.protocol.schema.proposals import STOP_PREFIX, Proposal
 from replication.protocol.schema.voting_rules import ClusterRules
-from replication.ui.console.pages.agents import _propose
+from replication.ui.console.pages.agents import _open_restriction, _propose
 from replication.ui.console.pages.stop import _find_stops
 from replication.ui.console.stops import blocking_hold, load_stop, stop_state, stop_to_join, stops_to_approve
 from replication.ui.text.status import vote_counts
@@ -166,6 +166,16 @@ def test_button_of_a_stopped_agent_is_shown_only_if_the_hold_is_automatic(*, is_
     hold = HoldDetail("prop-0001", "quarantine", "a", False, since_ms=0, proposer="m1", is_automatic=is_automatic)
     state = stop_state(Mock(open=[]), Mock(approver=None), "a", [hold])
     assert (state.hold, state.may_press) == (hold, is_automatic)
+
+
+@pytest.mark.parametrize(("seen", "is_joined"), [(0, True), (1, False)])
+def test_restriction_that_an_open_release_would_end_is_not_joined(builder, seen, is_joined):
+    wanted = open_stop(builder, "restrict", request_id="other").restriction
+    [info] = listed(builder)
+    holds = Mock(items=[HoldInfo(info.id, "restrict", "agent-7", True, wanted)])
+    console = AsyncMock(cache=Mock(open=[Mock(target="agent-7", seen=seen)], ask=AsyncMock(return_value=holds)))
+    console.find_proposal.return_value = replace(info, verified=True)
+    assert bool(asyncio.run(_open_restriction(console, Mock(voters=("m1",)), "agent-7", wanted))) is is_joined
 
 
 def test_load_stop_during_an_outage_waits_for_no_node() -> None:

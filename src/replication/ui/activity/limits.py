@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -23,6 +24,7 @@ from replication.api.client.witnesses import at_least, confirmed
 from replication.api.heights import HEIGHTS_VERSION
 from replication.api.messages.tool_calls.permits import MAX_LISTED_VALUES, LimitList, LimitUsage, ListLimitsRequest
 from replication.errors import UnavailableError, UsageError
+from replication.policy.checks.labels import restricts
 from replication.protocol.schema.tool_calls.charges import format_amount, units_of
 from replication.protocol.schema.tool_calls.permits import agreeing
 from replication.ui.activity.voters import VoterPanel
@@ -105,15 +107,20 @@ def combine_limits(
     """Combine each voter's limits with the totals of a verified read."""
     claims = [(voter, item) for voter, own in reports.items() for item in own.limits]
     bounds, blocked = set[_Bound](), set[str]()
-    # The limits of one table of a policy file cover the same calls. A description starts with the table's name.
-    tables = (((frozenset(item.agents), item.description.rpartition(": ")[0]), (voter, item)) for voter, item in claims)
-    for table in group_by_key(tables).values():
-        own = group_by_key((voter, _Bound.of(item)) for voter, item in table)
-        binding = _binding({voter: frozenset(own.get(voter, ())) for voter in reports}, quorum, max_faulty)
+    # A description starts with the name of its table in a policy file, which can be a pattern.
+    tables = group_by_key(
+        ((frozenset(item.agents), item.description.partition(": ")[0]), (voter, _Bound.of(item)))
+        for voter, item in claims
+    )
+    for (agents, name), table in tables.items():
+        # One quorum must agree on the limits of all tables that cover a call.
+        covering = (tables[other] for other in tables if other[0] == agents and restricts(other[1], name))
+        charged, own = group_by_key(chain.from_iterable(covering)), group_by_key(table)
+        binding = _binding({voter: frozenset(charged.get(voter, ())) for voter in reports}, quorum, max_faulty)
         if binding is None and len(own) > max_faulty:
             binding = sorted(own.values(), key=min)[max_faulty]  # The strictest voters could all be faulty.
             blocked.update(bound.id for bound in binding)
-        bounds |= _strictest(binding or ())
+        bounds |= _strictest({bound for _, bound in table}.intersection(binding or ()))
     used = _totals(claims, agreed, max_faulty)
     wordings = group_by_key((_Bound.of(item), (voter, _wording(item))) for voter, item in claims)
     limits = list[LimitUsage]()

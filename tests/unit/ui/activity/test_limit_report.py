@@ -71,6 +71,17 @@ def test_voters_that_differ_in_two_limits_of_one_table_permit_nothing() -> None:
     assert [item.left for item in report.limits] == ["0", "0"]
 
 
+def test_voters_that_differ_in_two_tables_permit_nothing_where_both_apply() -> None:
+    wide = usage(id="cd" * 16, description="p*: 1000 in 24h")
+    report = combined([usage(5000), wide], [usage(), replace(wide, max="5000")], *[[usage(), wide]] * 2)
+    assert [(item.description[:3], item.left) for item in report.limits] == [("p*:", "103.2"), ("pay", "0")]
+
+
+def test_limits_are_compared_although_their_expression_has_a_colon() -> None:
+    own = ([usage(most, description=f"pay: {most} of a ? b : c in 24h")] for most in (5000, 4000, 1000, 1000))
+    assert [item.left for item in combined(*own).limits] == ["0"]
+
+
 def test_one_voter_can_neither_invent_a_total_nor_change_its_amount_or_wording() -> None:
     lies = [usage(used="1", description="pay: lie"), usage(value="eve", value_digest=value_digest(ID, "eve"))]
     lies.append(usage(id="cd" * 16, description="wire: lie"))

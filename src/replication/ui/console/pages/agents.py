@@ -206,9 +206,13 @@ async def _restrict(console: Console, user: ConsoleUser, name: str, form: Mappin
 
 
 async def _open_restriction(console: Console, user: ConsoleUser, name: str, wanted: Restriction) -> ProposalInfo | None:
-    """Return the oldest open restriction of an agent that has the wanted patterns, and that the user can approve."""
+    """Return the oldest open restriction of an agent that has the wanted patterns, and that the user can approve.
+
+    It must be newer than what an open release covers, because that release would end it.
+    """
+    released = max((item.seen for item in console.cache.open if item.target == name), default=0)
     for hold in (await console.cache.ask(ListHoldsRequest(name))).items:
-        if hold.pending and hold.target == name and _is_same(hold.restriction, wanted):
+        if hold.pending and hold.target == name and hold.number > released and _is_same(hold.restriction, wanted):
             proposal = await console.find_proposal(hold.proposal_id)
             is_wanted = proposal.verified and proposal.target == name and _is_same(proposal.restriction, wanted)
             if is_wanted and not proposal.decided and not _opposes(user.voters, proposal):
