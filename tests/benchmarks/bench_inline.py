@@ -14,7 +14,6 @@ from tests.support.policy.evaluations import encoded_call
 
 from agent_consensus.formats.transcripts import record
 from replication.node.tool_calls.permit_quotas import Stopwatch
-from replication.node.tool_calls.pipeline import INLINE_MS
 from replication.policy.file.loading import parse_policy
 from replication.policy.file.policy import FilePolicy
 
@@ -29,8 +28,7 @@ def cpu_ms(call: CostlyCall) -> float:
         transcript = record(transcript, entries)
         policy.evaluate_inline(encoded_call("read_ticket", {"path": "/a"}, transcript))
     encoded = encoded_call(call.tool, call.arguments or {}, record(transcript, call.entries))
-    stopwatch = Stopwatch()
-    policy.evaluate_inline(encoded, lambda: stopwatch.delay_ms() > 2 * INLINE_MS)
+    policy.evaluate_inline(encoded, Stopwatch().is_late)
     return stopwatch.cpu_ms()
 
 

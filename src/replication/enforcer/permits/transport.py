@@ -65,6 +65,9 @@ NOTICES_PER_TRANSCRIPT: Final = 2
 A correct voter needs one to say that it wants transcripts, and one to ask for this transcript again.
 """
 
+_SKEW_BYTES: Final = 16
+"""The room for `clock_skew_ms` in a message."""
+
 _CLOSED: Final = "the client is closed"
 
 _logged_failures = LimitedLog(logging.getLogger(__name__), 60)
@@ -182,20 +185,25 @@ class _VoterStream:
             while await self._should_send.wait():
                 await self._gather()
                 requests = self._take_batch()
+                parts = []
+                if self._uploads.has_parts and not self.outbox:  # An upload must not overtake its request.
+                    room = MAX_BATCH_BYTES - _SKEW_BYTES - sum(map(_wire_bytes, requests))
+                    parts = self._uploads.take(room, time.monotonic())
+                if parts and self._uploads.has_parts:
+                    # A request travels with the start of its upload, because waiting costs more in the voter than here.
+                    self.outbox = {item.digest: item for item in requests if self._uploads.is_due(item.digest)}
+                    requests = [item for item in requests if item.digest not in self.outbox]
                 message = RequestPermitsRequest(
-                    requests=[request.line for request in requests], clock_skew_ms=self._skew_ms
+                    requests=[request.line for request in requests], clock_skew_ms=self._skew_ms, transcripts=parts
                 )
                 if any(request.secrets for request in requests):
                     message.secrets.extend(request.secrets for request in requests)
-                if self._uploads.has_parts and not self.outbox:  # An upload must not overtake its request.
-                    room = MAX_BATCH_BYTES - message.ByteSize()
-                    message.transcripts.extend(self._uploads.take(room, time.monotonic()))
                 if not self.outbox and not self._uploads.has_parts:
                     self._should_send.clear()
                 if requests:
                     self._outstanding += len(requests)
                     self._awaits_response = True
-                if requests or message.transcripts:
+                if requests or parts:
                     await call.write(message.SerializeToString())
 
     async def _gather(self) -> None:
@@ -209,9 +217,9 @@ class _VoterStream:
 
     def _take_batch(self) -> list[PermitRequest]:
         digests = []
-        size = 16  # The room for `clock_skew_ms`.
+        size = _SKEW_BYTES
         for digest, request in self.outbox.items():
-            size += len(request.line) + len(request.secrets.encode()) + 8  # Protobuf adds a tag and a length to both.
+            size += _wire_bytes(request)
             if size > MAX_BATCH_BYTES:
                 break
             digests.append(digest)
@@ -232,6 +240,10 @@ class _VoterStream:
             for digest in response.missing_transcripts:
                 self._uploads.resend(digest, now)
             self._flush()
+
+
+def _wire_bytes(request: PermitRequest) -> int:
+    return len(request.line) + len(request.secrets.encode()) + 8  # Protobuf adds a tag and a length to both.
 
 
 def verdict_seconds(rules: ClusterRules) -> float:

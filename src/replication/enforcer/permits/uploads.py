@@ -123,6 +123,11 @@ class Uploads:
         """Whether `take` may have something to send."""
         return bool(self._queues)
 
+    def is_due(self, digest: str) -> bool:
+        """Return whether the upload for a request is queued, and has not started."""
+        offer = self._offers.get(digest)
+        return offer is not None and offer.is_queued and offer.account in self._queues
+
     def offer(self, request: PermitRequest, transcript: Transcript, now: float) -> None:
         """Make a request's transcript available to the voter, for as long as the caller keeps it in memory."""
         self._expire(now)

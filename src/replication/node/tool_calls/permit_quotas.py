@@ -79,13 +79,20 @@ Beyond that share, its requests go to the policy processes.
 INLINE_BURST_MS: Final = 62
 """The elapsed time that one enforcement point's slow inline evaluations may take at once."""
 
+INLINE_MS: Final = 20
+"""The elapsed time after which a node interrupts the work on a message, and yields to the event loop.
+
+Once a message has taken this much CPU time, its remaining calls get `REDUCED_STEPS`. The ordinary ones then still run
+in the node, and the costly ones, which would delay the other accounts, go to the fair queue of the policy processes.
+"""
+
 FREE_INLINE_MS: Final = 5
 """The CPU time above which an inline evaluation counts as slow."""
 
 REDUCED_STEPS: Final = 0.2
 """The fraction of its `InlineBudget` that each call gets while the node's total for slow evaluations is used up.
 
-That budget counts work in *steps*. A call that runs out of steps goes to a policy process.
+See also `INLINE_MS`. The budget counts work in *steps*. A call that runs out of steps goes to a policy process.
 """
 
 RECENT_SECONDS: Final = 300
@@ -113,7 +120,13 @@ class Stopwatch:
         Heartbeats wait for the elapsed time, which on a busy host is many times the CPU time. But only CPU time makes
         work slow, so that an ordinary call does not pay for the preemption of the node.
         """
-        return 1000 * (time.monotonic() - self._started) if self.cpu_ms() > FREE_INLINE_MS else 0.0
+        elapsed_ms = 1000 * (time.monotonic() - self._started)
+        # The CPU time is at most the elapsed time, and reading it is a system call.
+        return elapsed_ms if elapsed_ms > FREE_INLINE_MS and self.cpu_ms() > FREE_INLINE_MS else 0.0
+
+    def is_late(self) -> bool:
+        """Return whether an evaluation is slow and has lasted twice `INLINE_MS`, so that the node must abandon it."""
+        return time.monotonic() - self._started > 2 * INLINE_MS / 1000 and self.cpu_ms() > FREE_INLINE_MS
 
 
 class InlineQuota:

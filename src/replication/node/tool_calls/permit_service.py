@@ -11,9 +11,10 @@ enforcement point causes, and stops reading its streams while it is over a quota
 from __future__ import annotations
 
 import asyncio
+import gc
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterator
+from contextlib import aclosing, contextmanager
 from typing import Any, Final
 
 from replication._util.ratelimit import RateLimiter
@@ -26,7 +27,7 @@ from replication.node.setup.directory import CheckedNodeDirectory
 from replication.node.setup.memory import MemorySizes
 from replication.node.storage.volume import Volume
 from replication.node.tool_calls import permit_quotas
-from replication.node.tool_calls.permit_quotas import RequestPool, Stopwatch
+from replication.node.tool_calls.permit_quotas import INLINE_MS, REDUCED_STEPS, RequestPool, Stopwatch
 from replication.node.tool_calls.pipeline import PermitPipeline
 from replication.node.tool_calls.request_stream import QueuedRequest, RequestStream
 from replication.node.tool_calls.transcript_intake import TranscriptIntake
@@ -47,6 +48,18 @@ BURST_MS: Final = 250
 MAX_PAUSE_SECONDS: Final = 5.0
 
 DRAIN_CHECK_SECONDS: Final = 0.02
+
+
+@contextmanager
+def _without_collection() -> Iterator[None]:
+    """Defer garbage collection, which takes tens of milliseconds and would make an ordinary call count as slow."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class PermitService:
@@ -140,12 +153,26 @@ class PermitService:
         async with stream.quota.turn:
             await asyncio.sleep(0)  # Otherwise all of those messages would run before the next heartbeat.
             await self._wait_for_quotas(stream)
-            stream.message_stopwatch = Stopwatch()
+            stopwatch = Stopwatch()
             try:
                 self.pipeline.submit(stream, message)
             finally:
-                self._charge(stream, stream.message_stopwatch.cpu_ms() + MESSAGE_MS)
+                self._charge(stream, stopwatch.cpu_ms() + MESSAGE_MS)
+            await self._take_turns(stream)
         return True
+
+    async def _take_turns(self, stream: RequestStream) -> None:
+        """Have the pipeline start the requests of a message, and let the node do its other work in between."""
+        message_ms = 0.0
+        while stream.unstarted:
+            with _without_collection():
+                stopwatch = Stopwatch()
+                self.pipeline.take_turn(stream, REDUCED_STEPS if message_ms > INLINE_MS else 1.0)
+                turn_ms = stopwatch.cpu_ms()
+            message_ms += turn_ms
+            pause = self._charge(stream, turn_ms)
+            if stream.unstarted:
+                await asyncio.sleep(pause)
 
     async def _wait_for_quotas(self, stream: RequestStream) -> None:
         if pause := self._charge(stream, 0):
@@ -175,6 +202,7 @@ class PermitService:
         """Free everything that an ended stream holds."""
         del self._handlers[stream]
         self.pipeline.backlog.abandon(stream)
+        stream.unstarted.clear()
         stream.ready.clear()
         stream.transcripts.close()
         stream.quota.answered(stream.unanswered_bytes)
@@ -186,6 +214,9 @@ class PermitService:
 
     async def drain(self) -> None:
         """Wait until the requests that the node has received so far are answered. The caller limits the time."""
+        unstarted = [stream.unstarted for stream in self._handlers]
+        while any(unstarted):
+            await asyncio.sleep(DRAIN_CHECK_SECONDS)
         waiting = [queued for stream in self._handlers for queued in stream.queued]
         while waiting:
             waiting = [queued for queued in waiting if queued in queued.stream.queued]

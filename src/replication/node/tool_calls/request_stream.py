@@ -7,10 +7,11 @@ A sidecar, which nodes call an *enforcement point*, keeps one gRPC stream open a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections import deque
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from replication.node.tool_calls.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota, Stopwatch
+from replication.node.tool_calls.permit_quotas import REQUEST_OVERHEAD_BYTES, EnforcerQuota
 from replication.node.tool_calls.transcript_intake import TranscriptIntake
 from replication.policy.judgment import Judgment
 from replication.policy.result import Evaluation
@@ -23,7 +24,8 @@ class RequestStream:
     """The requests that the node has received on one stream and has not answered yet.
 
     `PermitService` creates one for each `RequestPermits` call and for each probe. `PermitPipeline.submit` puts each
-    request in `ready`, or has the backlog keep it in `queued` first. `PermitPipeline.sign` takes it out of `ready`.
+    request in `unstarted`. `PermitPipeline.take_turn` moves it to `ready`, or has the backlog keep it in `queued`
+    first. `PermitPipeline.sign` takes it out of `ready`.
 
     Attributes:
         owner: The name that the stream is charged to: its enforcement point, or `PROBES`.
@@ -31,12 +33,13 @@ class RequestStream:
         quota: The memory quota that all streams of the owner share.
         transcripts: The uploads of transcripts, and the requests that wait for them.
         prober: The caller, if the stream carries a probe.
+        unstarted: The remaining work for the latest message: a function for each request and each ended upload.
         ready: The requests that are ready for a verdict, each with its evaluation or judgment.
         queued: The requests that are waiting for a transcript or for the policy, or are being evaluated.
         is_uploading: Whether the latest response told the enforcement point to upload transcripts.
         must_respond: Whether a response is due even without a verdict, because a transcript is needed.
         skew_ms: How far the node's clock is ahead, according to the latest message.
-        message_stopwatch: The stopwatch that started with the latest message.
+        inline_fraction: The part of `InlineBudget` that a call gets in the current turn. It is 0 between turns.
         unanswered_bytes: This stream's part of `quota.unanswered_bytes`, which is released when the stream ends.
         changed: The event that wakes the task that serves the stream.
     """
@@ -46,12 +49,13 @@ class RequestStream:
     quota: EnforcerQuota[QueuedRequest]
     transcripts: TranscriptIntake[QueuedRequest]
     prober: str = ""
+    unstarted: deque[Callable[[], None]] = field(default_factory=deque)
     ready: list[tuple[PermitRequest, Evaluation | Judgment]] = field(default_factory=list)
     queued: dict[QueuedRequest, None] = field(default_factory=dict)
     is_uploading: bool = False
     must_respond: bool = False
     skew_ms: int = 0
-    message_stopwatch: Stopwatch = field(default_factory=Stopwatch)
+    inline_fraction: float = 0.0
     unanswered_bytes: int = 0
     changed: asyncio.Event = field(default_factory=asyncio.Event)
 

@@ -131,35 +131,43 @@ def chosen_values(
     Raises:
         TooComplexError: The budget has run out.
     """
+    walk = _Walk(declared is not None, labels, budget)
+    return walk.in_object(arguments, declared or Parameter((), None, budget), Place())
 
-    def in_object(data: Mapping[str, Any], parameter: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
-        takes_any_key = parameter.is_mapping if place.path else declared is None
+
+class _Walk(NamedTuple):
+    """The recursion of `chosen_values`. Nested functions would leave a reference cycle behind for every call."""
+
+    has_declaration: bool
+    labels: Labels
+    budget: Budget
+
+    def in_object(self, data: Mapping[str, Any], parameter: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
+        takes_any_key = parameter.is_mapping if place.path else not self.has_declaration
         for key, item in data.items():
-            budget.charge_inline(1)
+            self.budget.charge_inline(1)
             if parameter.is_default(key, item):
                 continue
             path = (*place.path, key)
-            budget.charge("".join(path), steps=0)
+            self.budget.charge("".join(path), steps=0)
             is_declared = key in parameter.properties
             # If no parameters are declared, a top-level key that looks like an identifier counts as an argument's name.
             is_plain = not place.path and not parameter.properties and _ARGUMENT_NAME.fullmatch(key) is not None
-            is_named = is_declared or is_plain or labels.names(path)
+            is_named = is_declared or is_plain or self.labels.names(path)
             named = len(path) if is_named and place.named == len(place.path) else place.named
             below = Place(path, named, place.is_taken and (is_declared or takes_any_key))
             if not is_named:
                 yield from ((below._replace(path=place.path or path), value) for value in values_in(key))
-            yield from in_value(item, parameter, below)
+            yield from self.in_value(item, parameter, below)
 
-    def in_value(data: object, parent: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
+    def in_value(self, data: object, parent: Parameter, place: Place) -> Iterator[tuple[Place, Value]]:
         if isinstance(data, dict) and data and RESERVED_KEYS.isdisjoint(data):
-            yield from in_object(data, parent.child(place.path[-1]), place)
+            yield from self.in_object(data, parent.child(place.path[-1]), place)
         elif isinstance(data, list) and data:
             for item in data:
-                yield from in_value(item, parent, place)
+                yield from self.in_value(item, parent, place)
         else:
             yield from ((place, value) for value in values_in(data))
-
-    return in_object(arguments, declared or Parameter((), None, budget), Place())
 
 
 def outline(schema: object) -> object:
