@@ -43,9 +43,8 @@ from replication.admin.enrollment.enroll import DEFAULT_RULES
 from replication.api.client import AsyncClient, ClientConfig
 from replication.errors import PermitPendingError
 from replication.node.setup.config import PermitSettings
-from replication.node.setup.directory import NodeDirectory
+from replication.node.setup.directory import LOG_FILE, NodeDirectory
 from replication.node.storage.store import Store, Write
-from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
 from replication.node.tool_calls.verdicts.verdict_log import REJECTED_ENTRY, VerdictLog, database_limit
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.keys import SigningKey
@@ -325,13 +324,18 @@ def calls_of(size: int, agents: int, end_ms: int) -> Iterator[tuple[int, str, Ve
         yield end_ms - (size - index) * CALL_INTERVAL_MS, agent, value
 
 
-def fill(cluster: Cluster, verdicts: Path, share: float, open_proposals: int) -> None:
-    """Give every voter of a stopped cluster the same verdict log and the same audit log."""
+def fill(cluster: Cluster, verdicts: Path, write: Callable[[LedgerBuilder], None]) -> None:
+    """Give every voter of a stopped cluster the same verdict log, and the audit log that `write` commits."""
     ledger = cluster.directory / "ledger.db"
     keys = {node: SigningKey.load(NodeDirectory(cluster.node_dir(node)).signing_key) for node in cluster.ids}
     Store.create(ledger, cluster.genesis)
     with closing(Store.open(ledger, cluster.genesis)) as store:
-        write_proposals(LedgerBuilder(genesis=cluster.genesis, keys=keys, store=store), share, open_proposals)
+        builder = LedgerBuilder(genesis=cluster.genesis, keys=keys, store=store)
+        builder.now_ms = host_time_ms()
+        write(builder)
+        # A new epoch lets a voter start on the database without a record of what it has signed.
+        builder.change(UpdateRules(replace(builder.epoch.rules, evidence_retention_days=7)))
+        store.write(Write(hard_state={"signed": encode(SafetyState(builder.epoch.number))}))
     for node_dir in (NodeDirectory(cluster.node_dir(node)) for node in cluster.ids):
         shutil.copy(ledger, node_dir.ledger)
         shutil.copy(verdicts, node_dir.data / LOG_FILE)
@@ -357,14 +361,10 @@ def write_proposals(ledger: LedgerBuilder, share: float, open_proposals: int) ->
     def grant(number: int, by: str) -> Proposal:
         return ledger.grant(by=by, life_ms=24 * HOUR_MS, agent="buyer", value=f'"supplier-{number}@example.com"')
 
-    ledger.now_ms = host_time_ms()
     commit(hold, round(HELD_AGENTS * share))
     ledger.decide("terminate", RARE_AGENT, by=voters[0])
     commit(grant, round(GRANTS * share))
     commit(partial(hold, prefix="suspect"), round(open_proposals * share), voters[1:2])
-    # A new epoch lets a voter start on the database without a record of what it has signed.
-    ledger.change(UpdateRules(replace(ledger.epoch.rules, evidence_retention_days=7)))
-    ledger.store.write(Write(hard_state={"signed": encode(SafetyState(ledger.epoch.number))}))
 
 
 def write_log(path: Path, size: int, agents: int, end_ms: int, argument_bytes: int = 200) -> None:
@@ -442,7 +442,8 @@ def run(directory: Path, options: argparse.Namespace) -> None:
                     directory / f"{count}-{size}", start=False, policy=policy, rules=RULES
                 )
                 clusters[size] = stack.enter_context(provisioned)
-                fill(clusters[size], directory / f"{size}.db", share, count)
+                write = partial(write_proposals, share=share, open_proposals=count)
+                fill(clusters[size], directory / f"{size}.db", write)
                 clusters[size].start()
             print()
             for title, largest in ("verdicts", options.large), ("holds", HELD_AGENTS), ("open proposals", count):
