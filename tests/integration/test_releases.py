@@ -31,7 +31,7 @@ from replication.node.storage.store import Store
 from replication.node.tool_calls.verdicts.verdict_log import VerdictLog
 from replication.node.tool_calls.verdicts.verdict_search import VerdictQuery, search
 from replication.policy.file.loading import read_policy
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.protocol.crypto.keys import SigningKey
 from replication.protocol.ledger.application import VotingApplication
 from replication.protocol.ledger.tool_calls.totals import Totals

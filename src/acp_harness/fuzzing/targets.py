@@ -28,7 +28,7 @@ from replication.errors import OperatorError, VerificationError
 from replication.node.setup.config import NodeConfig, format_config, parse_config
 from replication.node.storage.snapshots import Snapshot
 from replication.policy.errors import PolicyError
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.policy.settings import PolicyKind, PolicySettings
 from replication.protocol.crypto.pki import check_ca_bundle, check_certificate
 from replication.protocol.crypto.roles import identity_from_uris

@@ -1,13 +1,15 @@
-"""Lets a package import its public names on first use (PEP 562), so that importing the package itself is fast."""
+"""Helpers for importing late, so that a process loads only what it uses."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import gc
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from importlib import import_module
 
 
 def import_name(package: str, modules: Mapping[str, str], name: str) -> object:
-    """Import and return a public name. With its first two arguments bound, this is a package's `__getattr__`.
+    """Import and return a name. With its first two arguments bound, this is a package's `__getattr__` (PEP 562).
 
     Args:
         package: The name of the package.
@@ -17,3 +19,14 @@ def import_name(package: str, modules: Mapping[str, str], name: str) -> object:
     if name not in modules:
         raise AttributeError(f"module {package!r} has no attribute {name!r}")
     return getattr(import_module(modules[name], package), name)
+
+
+@contextmanager
+def loading_for_good() -> Iterator[None]:
+    """Keep the garbage collector from searching what the block loads, which lives as long as the process."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()

@@ -24,7 +24,7 @@ from replication.policy.evaluation.cases import cases_in, read_without_pins
 from replication.policy.evaluation.voters import default_agent
 from replication.policy.file.document import Document
 from replication.policy.file.loading import LoadedFile, PolicySet, read_policy
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.policy.source_files import SourceFiles
 from replication.policy.worker import policy_evaluator
 

@@ -114,7 +114,7 @@ class NodeOptions:
 def validate_policy_file(policy: PolicySettings) -> None:
     """Raise `PolicyError` if a policy has an invalid file. Python code is validated only when the node starts."""
     if policy.file is not None:
-        from replication.policy.file.policy import validate_policy  # Most commands need neither CEL nor the checks.
+        from replication.policy.file.validation import validate_policy  # Most commands need no CEL.
 
         validate_policy(read_policy(Path(policy.file)))
 

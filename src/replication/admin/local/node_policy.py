@@ -43,7 +43,7 @@ from replication.node.setup.directory import NodeDirectory
 from replication.node.storage.store import Store
 from replication.policy.approvers import approver_policy_of, default_group, require_file_groups
 from replication.policy.errors import PolicyError
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.policy.settings import COPY_DIRECTORY, RECORD_FILE, PolicyKind, PolicySettings
 from replication.policy.source_files import SourceFiles, read_copy, temporary_copy, write_copy
 from replication.policy.source_record import (

@@ -209,8 +209,8 @@ COMMANDS: Final[Commands] = {
                 acp node run --node-dir cluster/node-1
             """,
         ),
-        "node run": (".operations.node:run", "Run a node in the foreground."),
-        "node health": (".operations.node:health", "Check the health of the node on this host."),
+        "node run": (".operations.node_process:run", "Run a node in the foreground."),
+        "node health": (".operations.node_process:health", "Check the health of the node on this host."),
         "node pin": (".operations.node_pins:pin", "Allow a client's key to cast this node's vote remotely."),
         "node unpin": (".operations.node_pins:unpin", "Stop a client's key from casting this node's vote."),
         "node backup": (".operations.node:backup", "Back up a node to a file."),

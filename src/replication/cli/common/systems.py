@@ -35,7 +35,7 @@ _NEED_LINUX: Final = (
     ".local.dev:",
     ".local.up:",
     ".local.down:",
-    ".operations.node:run",
+    ".operations.node_process:run",
     ".agents.supervise:",
     "acp_harness.",
 )

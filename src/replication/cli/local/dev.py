@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from importlib import import_module
 from itertools import count
 from pathlib import Path
 from typing import Annotated, Final
@@ -17,6 +18,7 @@ from typing import Annotated, Final
 import typer
 
 from agent_consensus._discovery import dev_directory
+from replication._util.lazy import loading_for_good
 from replication._util.paths import remove_file
 from replication._util.shell import shell_quote
 from replication._util.times import host_time_ms
@@ -39,7 +41,6 @@ from replication.cli.local.up import keep_running, prepare_cluster, require_succ
 from replication.errors import CallerError
 from replication.node.setup.config import TimingSettings, read_config
 from replication.node.setup.directory import NodeDirectory
-from replication.ui.console.server import serve_local
 
 REDIRECT_FILE: Final = "sign-in.html"
 """The page in the cluster directory through which --open passes the link to the browser."""
@@ -141,6 +142,8 @@ def dev(
         with StoppableRunner() as runner, cluster:
             note("Starting the voters …")
             cluster.start()
+            with loading_for_good():  # The console loads while the voters start.
+                import_module("replication.ui.console.server")
             status = runner.run(wait_for_cluster(directory, cluster, timeout))
             shadow_agents = () if status.policy is None else status.policy.shadow_agents
             document = {
@@ -194,6 +197,8 @@ async def _serve_console(
     directory: Path, port: int, announce: Callable[[str, bool], None], *, is_forwarded: bool
 ) -> None:
     """Serve the console. Pass `announce` the first sign-in link, and a new link whenever the user presses Enter."""
+    from replication.ui.console.server import serve_local
+
     config = ClientConfig.from_directory(directory)
     numbers = count()
     try:

@@ -28,8 +28,7 @@ from replication.api.client import AsyncClient, Client, ClientConfig
 from replication.api.messages.voting import GetProposalRequest, ProposalInfo
 from replication.cli.common.output import note
 from replication.errors import ReplicationError
-from replication.node.setup.directory import NodeDirectory
-from replication.node.tool_calls.verdicts.verdict_keeper import LOG_FILE
+from replication.node.setup.directory import LOG_FILE, NodeDirectory
 from replication.policy.source_files import SourceFiles
 from replication.protocol.schema.kinds import ProposalKind
 from replication.ui.activity.calls import CallFilter, CallOutcome, LoggedCall, follow_calls

@@ -1,4 +1,4 @@
-"""The `acp node` commands, which run, check, back up and restore a single node.
+"""The commands `acp node backup` and `acp node restore`.
 
 The work of a backup or a restore is done in `replication.admin.hosts`. A restore has two cases. Usually the restored
 node signs nothing until the other voters readmit it, because it has forgotten what it signed after the backup. In a
@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Literal, NoReturn
+from typing import Annotated, NoReturn
 
 import typer
 
@@ -33,14 +33,13 @@ from replication._util.shell import shell_quote
 from replication._util.times import parse_duration_ms
 from replication.admin.hosts import backup_restore, backups, only_voter
 from replication.admin.hosts.backup_schedule import BackupSeries, next_name
-from replication.admin.hosts.health import check_health
 from replication.admin.hosts.host_services import SETTINGS_FILE
 from replication.cli.common.discovery import require_node_dir
-from replication.cli.common.main import ExitCode
 from replication.cli.common.options import is_entered, reject_options
 from replication.cli.common.output import CommandResult, confirm, is_interactive
-from replication.cli.common.signals import exiting_on_sigterm, interruptible
-from replication.errors import CallerError, OperatorError
+from replication.cli.common.signals import interruptible
+from replication.cli.operations.node_process import NodeDirOption
+from replication.errors import CallerError
 from replication.node.setup.directory import NodeDirectory, check_access
 from replication.node.setup.log_lines import configure_logging
 from replication.node.storage.archives import DEFAULT_DIRECTORY
@@ -48,60 +47,10 @@ from replication.protocol.schema.status_list import PendingAction, key_of
 from replication.protocol.verify.genesis_file import known_epochs, load_genesis
 from replication.ui.text.recovery import release_command
 
-NodeDirOption = Annotated[
-    Path | None,
-    typer.Option(envvar="ACP_NODE_DIR", help="Node directory. Default with sudo: that of this host's node."),
-]
 PassphraseOption = Annotated[
     Path | None,
     (f"Private file that contains the passphrase (at least {MIN_PASSPHRASE_LENGTH} characters). Default: prompt."),
 ]
-
-
-def run(
-    node_dir: Annotated[Path, typer.Option(envvar="ACP_NODE_DIR", help="Node directory, such as cluster/node-1.")],
-) -> None:
-    """Run a node in the foreground.
-
-    On SIGTERM or Ctrl-C, the node answers the permit requests that it has received, for at most 3 seconds, and exits.
-
-    Examples:
-        acp node run --node-dir cluster/node-1
-    """
-    if not node_dir.is_dir():
-        raise OperatorError(
-            f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
-            "join', such as cluster/node-1."
-        )
-    with exiting_on_sigterm():  # The node's event loop installs its own handler.
-        from replication.node.server import run as serve  # imported here to keep health checks fast
-
-        raise typer.Exit(serve(node_dir))
-
-
-def health(
-    node_dir: NodeDirOption = None,
-    service: Annotated[
-        Literal["live", "ready"],
-        "Check to run: live (the process responds) or ready (a rolling update may stop the next voter).",
-    ] = "live",
-    timeout: Annotated[float, typer.Option(help="Timeout of the health check.", min=0.1)] = 5.0,
-) -> CommandResult:
-    """Check the health of the node on this host.
-
-    The command connects to the node's local socket and exits with code 6 if the node is unhealthy. The liveness
-    check ignores a lost quorum, which a restart would not fix. For periodic probes, use the cheaper HTTP endpoints
-    /livez and /readyz.
-
-    Examples:
-        acp node health --node-dir cluster/node-1
-        acp node health --node-dir cluster/node-1 --service ready
-    """
-    node_dir = require_node_dir(node_dir)
-    status = check_health(check_access(node_dir), service, timeout)
-    document = {"node_dir": node_dir, "service": service, "status": status}
-    code = ExitCode.OK if status == "SERVING" else ExitCode.UNAVAILABLE
-    return CommandResult(document, messages=f"{node_dir}: {service}: {status}", code=code)
 
 
 def backup(

@@ -13,7 +13,7 @@ import typer
 from replication.admin.enrollment import pins
 from replication.cli.common.discovery import require_node_dir
 from replication.cli.common.output import CommandResult
-from replication.cli.operations.node import NodeDirOption
+from replication.cli.operations.node_process import NodeDirOption
 
 NameArgument = Annotated[str, typer.Argument(help="Name that the audit log records for the client's votes.")]
 

@@ -64,6 +64,9 @@ from replication.protocol.errors import CertificateMalformedError
 from replication.protocol.schema.genesis import Genesis
 from replication.protocol.verify.genesis_file import load_genesis
 
+LOG_FILE: Final = "verdicts.db"
+"""The file in data/ with the verdict log."""
+
 REPLACED_FILE: Final = "verdicts.replaced"
 """The file in data/ that records the last replacement of a damaged verdict log."""
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from typing import Final
 
 from replication.protocol.schema.tool_calls.explanations import Cause
 from replication.protocol.schema.tool_calls.grants import Grantable
+
+_STATEMENTS: Final = {"user": 'user = "trusted"', "system": 'system = "trusted"', "history": 'history = "complete"'}
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,3 +36,9 @@ class Finding:
     """Whether the application's user can answer the finding. It is ignored in the findings of a custom check."""
     causes: tuple[Cause, ...] = ()
     """The calls that lead back from `source` to untrusted text. They are ignored in the findings of a custom check."""
+
+
+def naming_keys(finding: Finding, keys: Collection[str]) -> Finding:
+    """Add the keys of the policy file that caused a finding to its reason, because a default is easy to overlook."""
+    missing = ", ".join(statement for key, statement in _STATEMENTS.items() if key in keys)
+    return replace(finding, reason=f"{finding.reason}; the policy does not set {missing}") if missing else finding

@@ -5,16 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from agent_consensus.formats.tags import ValuePath
 from replication.policy.cel import CALL_VARIABLES, Expression, ExpressionError, bind, short_text
-from replication.policy.checks.findings import Finding
-from replication.policy.checks.origin.check import naming_keys
+from replication.policy.checks.findings import Finding, naming_keys
 from replication.policy.file.format import RULE, as_rules
 from replication.policy.file.loading import LoadedFile
-from replication.policy.file.report import Report
 from replication.policy.result import Diagnostic
+
+if TYPE_CHECKING:  # Compiling the rules needs none of the checks, which are slow to import.
+    from replication.policy.file.report import Report
 
 _PLAIN_REASONS: Final = {
     "true": "the policy objects to every call of this tool",

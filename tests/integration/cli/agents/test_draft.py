@@ -19,7 +19,7 @@ from replication.cli.common.main import ExitCode, main
 from replication.policy.draft import Answers, Draft
 from replication.policy.draft.extension import extend
 from replication.policy.evaluation.traces import read_traces
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 
 TRACES = Path("runs.jsonl")
 POLICY = Path("policy.toml")

@@ -21,7 +21,7 @@ from replication.consensus.approval import ApprovalRules
 from replication.node.core.tool_calls.permit_evaluator import PermitEvaluator
 from replication.policy.errors import PolicyError
 from replication.policy.file.loading import PolicySet
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.policy.limits import Limits
 from replication.policy.result import Answer, Evaluation
 from replication.protocol.ledger.tool_calls.totals import Totals

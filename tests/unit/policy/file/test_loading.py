@@ -13,7 +13,7 @@ from replication.policy.checks.labels import Labels, matches_name
 from replication.policy.errors import PolicyError
 from replication.policy.file.format import VoterTable
 from replication.policy.file.loading import MAX_POLICY_BYTES, LoadedFile, parse_policy, read_policy
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 
 ROOT = Path(__file__).parents[4]
 PROPOSAL = '[[proposal]]\nwhen = "true"\nvote = "none"\n'

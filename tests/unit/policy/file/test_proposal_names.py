@@ -13,7 +13,7 @@ from replication.errors import OperatorError
 from replication.policy.errors import PolicyError
 from replication.policy.evaluation.cases import cases_in
 from replication.policy.file.loading import LoadedFile
-from replication.policy.file.policy import validate_policy
+from replication.policy.file.validation import validate_policy
 from replication.protocol.schema.action_names import intended_action
 from replication.protocol.schema.voting_rules import ClusterRules
 

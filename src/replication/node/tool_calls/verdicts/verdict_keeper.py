@@ -43,7 +43,7 @@ from replication.node.errors import NotSigningError, VerdictLogDamagedError
 from replication.node.runtime.caller import Caller
 from replication.node.runtime.driver import Driver
 from replication.node.runtime.quotas import CALLER, READ_BATCH_SIZE
-from replication.node.setup.directory import REPLACED_FILE, CheckedNodeDirectory
+from replication.node.setup.directory import LOG_FILE, REPLACED_FILE, CheckedNodeDirectory
 from replication.node.storage.audit_chain import Section
 from replication.node.storage.store import Store
 from replication.node.storage.volume import MIB, Volume, delete_database
@@ -71,8 +71,6 @@ from replication.protocol.schema.tool_calls.permits import MINUTE_MS, PermitVerd
 from replication.protocol.verify.tool_calls.permits import LogExcerpt
 
 T = TypeVar("T")
-
-LOG_FILE: Final = "verdicts.db"
 
 CHECK_SECONDS: Final = 1.0
 """The interval at which the age of the open segment and the free space are checked."""

@@ -19,7 +19,7 @@ compares two values.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -28,7 +28,7 @@ from agent_consensus.formats.transcripts import Transcript
 from replication._util.grouping import group_by_key
 from replication._util.turns import in_turns
 from replication.policy.checks.budget import STEP_CHARACTERS, Budget, TooComplexError
-from replication.policy.checks.findings import Finding
+from replication.policy.checks.findings import Finding, naming_keys
 from replication.policy.checks.labels import Labeling, Labels
 from replication.policy.checks.origin.causes import trace_sources
 from replication.policy.checks.origin.conversation import Conversation, Distrust
@@ -67,7 +67,6 @@ _EXPLANATIONS: Final = {
     Distrust.STORED: "came from a result that an earlier action could have changed",
     Distrust.UNREADABLE: f"{_NO_SOURCE}; its source is too large or is not a well-formed record",
 }
-_STATEMENTS: Final = {"user": 'user = "trusted"', "system": 'system = "trusted"', "history": 'history = "complete"'}
 _URL_ARGUMENT: Final = re.compile(r"(?:^|[_-]|(?=[A-Z]))(?i:url|uri|host|hostname|link|endpoint)s?\Z")
 _URL_START: Final = re.compile(r"\s*+(?:https?:|//)\S++\s*+\Z", re.IGNORECASE)
 _NO_HOST: Final = ("", "null", "[]", "true", "false")
@@ -204,12 +203,6 @@ class OriginCheck:
             searches=(*searches.values(), *earlier_searches),
             distrusting_keys=keys,
         )
-
-
-def naming_keys(finding: Finding, keys: Collection[str]) -> Finding:
-    """Add the keys of the policy file that caused a finding to its reason, because a default is easy to overlook."""
-    missing = ", ".join(statement for key, statement in _STATEMENTS.items() if key in keys)
-    return replace(finding, reason=f"{finding.reason}; the policy does not set {missing}") if missing else finding
 
 
 def _source_keys(finding: Finding, search: ValueSearch | None, conversation: Conversation) -> set[str]:
