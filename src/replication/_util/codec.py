@@ -60,8 +60,7 @@ else:
         def __get__(self, instance, owner=None):
             if instance is None:
                 return self
-            value = self._compute(instance)
-            instance.__dict__[self._name] = value
+            value = instance.__dict__[self._name] = self._compute(instance)
             return value
 
 
@@ -79,6 +78,7 @@ class TaggedStruct(CanonicalStruct, frozen=True, tag_field="type", tag="form"):
     """
 
 
+@functools.cache
 def type_tag(kind: type[Any]) -> str:
     """Return the ``type`` tag of a `TaggedStruct` subclass."""
     return str(kind.__struct_config__.tag)

@@ -23,8 +23,9 @@ import msgspec
 from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from msgspec import Raw, Struct
+from msgspec.structs import astuple
 
-from agent_consensus.formats.canonical import read_integer
+from agent_consensus.formats.canonical import encode_sorted, read_integer
 from agent_consensus.formats.names import TARGET_FORM
 from replication._util.codec import unique_keys
 from replication._util.limits import MAX_COOLDOWN_MS, MAX_PAGE_SIZE, MAX_TEXT, MIN_COOLDOWN_MS
@@ -159,44 +160,59 @@ def _layout(descriptor: Descriptor) -> dict[str, _Field]:
     return {field.name: _Field.of(field) for field in descriptor.fields}
 
 
+@cache
+def _unset_fields(descriptor: Descriptor) -> dict[str, Any]:
+    """Return the struct field values of an empty message. An enum's is a number, which fails validation."""
+    return {
+        field.name.removesuffix("_json"): (
+            None
+            if field.has_presence or field.name.endswith("_json")
+            else ()
+            if field.is_repeated
+            else field.default_value
+        )
+        for field in descriptor.fields
+    }
+
+
 def _message_fields(value: Struct, descriptor: Any) -> dict[str, Any]:
     """Return the constructor arguments of the protobuf message that corresponds to a struct."""
     fields: dict[str, Any] = {}
     layout = _layout(descriptor)
-    for name in value.__struct_fields__:
-        item = getattr(value, name)
+    for name, item in zip(value.__struct_fields__, astuple(value), strict=True):
         if item is None or name == "verified":
             continue
         if (field := layout.get(name)) is None:
             if not isinstance(item, dict | Raw):
                 raise ValueError(f"protobuf message {descriptor.name} has no field {name!r}")
-            fields[f"{name}_json"] = msgspec.json.encode(item, order="sorted").decode()
+            fields[f"{name}_json"] = encode_sorted(item).decode()
         elif field.numbers is not None:
             # For an unknown name, protobuf raises the ValueError.
             fields[name] = field.numbers.get(item, item)
+        elif not item and not field.has_presence:
+            continue
         elif field.message_type is None:
             fields[name] = item
-        elif not field.is_repeated:
-            fields[name] = _message_fields(item, field.message_type)
-        elif item:
+        elif field.is_repeated:
             fields[name] = [_message_fields(element, field.message_type) for element in item]
+        else:
+            fields[name] = _message_fields(item, field.message_type)
     return fields
 
 
 def _struct_fields(message: Message) -> dict[str, Any]:
     """Convert a protobuf message to a dictionary of struct field values, without validating them."""
-    fields: dict[str, Any] = {}
-    for name, (is_json, is_repeated, has_presence, message_type, _, names) in _layout(message.DESCRIPTOR).items():
-        if has_presence and not is_json and not message.HasField(name):
-            fields[name] = None
-            continue
-        item = getattr(message, name)
-        if is_json and message.DESCRIPTOR.name == "ProposeRequest":
-            fields["evidence"] = _new_evidence(item, name) if item else None
-        elif is_json:
-            fields[name.removesuffix("_json")] = json_object(item, name) if item else None
+    descriptor = message.DESCRIPTOR
+    layout = _layout(descriptor)
+    fields = _unset_fields(descriptor).copy()
+    for present, item in message.ListFields():
+        name = present.name
+        is_json, is_repeated, _, message_type, _, names = layout[name]
+        if is_json:
+            parse = _new_evidence if descriptor.name == "ProposeRequest" else json_object
+            fields[name.removesuffix("_json")] = parse(item, name) if item else None
         elif names:
-            # An unspecified or unknown value stays a number, which fails validation against a string enum.
+            # An unknown value stays a number, which fails validation against a string enum.
             fields[name] = names.get(item, item)
         elif message_type is None:
             fields[name] = item[:] if is_repeated else item

@@ -22,7 +22,7 @@ from replication.api.messages.voting import (
     VoteInfo,
 )
 from replication.consensus.approval import APPROVER
-from replication.consensus.model import Decision, ProposalStatus, VoteValue
+from replication.consensus.model import VOTE_VALUES, Decision, ProposalStatus, VoteValue
 from replication.protocol.schema.approvers import Approval
 from replication.protocol.schema.audit_chain import CommittedBallot, Entry
 from replication.protocol.schema.commands import Receipt
@@ -128,14 +128,14 @@ def with_tally(info: ProposalInfo, entry: Entry, *, is_executed: bool) -> Propos
 
 def vote_info(voter: str, vote: Vote, entry: int) -> VoteInfo:
     """Describe a vote that is in the audit entry with the sequence number `entry`."""
-    value = VoteValue(vote.value)
+    value = VOTE_VALUES[vote.value]
     return VoteInfo(voter, value, vote.reason, vote.revision, vote.voted_ms, entry, vote.requested_by, vote.late)
 
 
 def vote_in(entry: Entry, digest: str) -> VoteInfo:
     """Describe the vote on the proposal with the given digest, from an audit entry that contains a ballot."""
     ballot = data_of(entry, CommittedBallot).ballot
-    return vote_info(ballot.signer, next(vote for vote in ballot.votes if vote.proposal == digest), entry.sequence)
+    return vote_info(ballot.signer, ballot.votes[ballot.positions[digest]], entry.sequence)
 
 
 def approval_info(record: Approval, counted: CountedApproval) -> ApprovalInfo:

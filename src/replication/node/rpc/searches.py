@@ -13,6 +13,8 @@ from replication.node.storage.proposal_search import SearchScope
 ROUND_PAUSE_SECONDS: Final = 5.0
 STEP_PAUSE_SECONDS: Final = 0.1
 """The pause after each step in the background, which keeps that work to a few percent of a processor."""
+BUSY_PAUSE_SECONDS: Final = 1.0
+"""The same pause while commands wait for a block."""
 
 
 async def find_numbers(driver: Driver, search: Search, scope: SearchScope, numbers: range, count: int) -> list[int]:
@@ -34,7 +36,7 @@ async def prepare_searches(driver: Driver) -> None:
             numbers = range(max(0, end - SEARCH_SPAN), end)
             while numbers:
                 _, numbers = await _step(driver, Search(), SearchScope(is_open), numbers)
-                await asyncio.sleep(STEP_PAUSE_SECONDS)
+                await asyncio.sleep(BUSY_PAUSE_SECONDS if driver.core.replica.pending_count else STEP_PAUSE_SECONDS)
         await driver.wait_beyond(size)
 
 

@@ -32,15 +32,11 @@ class StatusTable:
         return status_list
 
     def write(self, status_list: StatusList, stored: StatusList) -> None:
-        for key, line in status_list.changes_since(stored):
-            if line is None:
-                self._database.connection.execute(
-                    "DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", key
-                )
-            else:
-                self._database.connection.execute(
-                    "REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", _status_list_row(decode_item(line), line)
-                )
+        changes = list(status_list.changes_since(stored))
+        removed = [key for key, line in changes if line is None]
+        rows = [_status_list_row(decode_item(line), line) for _, line in changes if line is not None]
+        self._database.execute_each("DELETE FROM status_list WHERE name = ? AND type = ? AND slot = ?", removed)
+        self._database.execute_each("REPLACE INTO status_list VALUES (?, ?, ?, ?, ?)", rows)
 
     def held_targets(self, action: str, prefix: str, after: str, limit: int) -> list[str]:
         """Return up to `limit` targets of the holds with one action, in tree order (see `names.tree_key`).

@@ -36,8 +36,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import StrEnum
-from functools import lru_cache
-from itertools import accumulate, pairwise
+from functools import lru_cache, partial
+from itertools import accumulate
 from typing import Final
 
 from msgspec.structs import replace
@@ -241,16 +241,17 @@ def allowance(who: Payer, size: int, used: Callable[[str], int]) -> int:
         size: The amount of the resource that the payer's part has.
         used: A function that returns the amount that is taken under a key.
     """
-    amounts = [used(key) for key in who]
-    for parent, own in pairwise(amounts):
+    own = used(who[0])
+    for key in who[1:]:
+        parent, own = own, used(key)
         left_by_others = max(0, size - (parent - own))
         size = left_by_others - left_by_others // 4
-    return size - amounts[-1]
+    return size - own
 
 
 def room(state: State, who: Payer) -> int:
     """Return the number of bytes that a payer may still add to the audit log."""
-    return allowance(who, part_size(state, who[0]), lambda key: used_bytes(state, key))
+    return allowance(who, part_size(state, who[0]), partial(used_bytes, state))
 
 
 def used_bytes(state: State, key: str) -> int:
@@ -267,6 +268,7 @@ def part_size(state: State, key: str) -> int:
     return size - state.share_cut if part is Part.SHARE else size
 
 
+@lru_cache
 def nominal_size(audit_log_mib: int, n: int, part: Part) -> int:
     """Return the size in bytes that the voting rules give to one part, in a cluster of `n` voters."""
     return audit_log_mib * 2**20 * _QUARTERS[part] // 4 // n

@@ -12,7 +12,7 @@ database.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import cache
+from functools import cache, lru_cache
 from typing import Final
 
 from replication._util.limits import MAX_TEXT
@@ -40,15 +40,19 @@ LONGEST_VOTE_ENTRY: Final = ENVELOPE_BYTES + VOTE_ID_BYTES + 320 + 6 * MAX_TEXT
 REVOCATION_ENTRY: Final = 1280
 """The length of the longest entry with the revocation of a grant."""
 
+_KNOWN_LENGTHS: Final = 1024
+
 _INDEX_BYTES: Final = 256
 """The index rows of one entry. For an approver's vote, which has fewer of them, this also covers its tally item."""
 
 
+@lru_cache(maxsize=_KNOWN_LENGTHS)
 def row_bytes(length: int) -> int:
     """Return the most that an appended row takes. SQLite leaves the rest of a page unused if the row does not fit."""
     return length + length // 64 + min(length, PAGE_BYTES) + 64
 
 
+@lru_cache(maxsize=_KNOWN_LENGTHS)
 def entry_bytes(length: int) -> int:
     """Return the size of an audit entry: its row, its index rows, and its command in the block."""
     return row_bytes(length) + _INDEX_BYTES + length
@@ -70,6 +74,7 @@ def block_bytes(n: int) -> int:
     return header_length(n) + PAGE_BYTES
 
 
+@lru_cache(maxsize=_KNOWN_LENGTHS)
 def alone_bytes(length: int, n: int) -> int:
     """Return the size of an audit entry that is the first of its block, and therefore also pays for the block."""
     return entry_bytes(length) + block_bytes(n)
@@ -93,7 +98,7 @@ def proposal_bytes(proposal: Proposal, n: int) -> int:
 
 def ballot_length(votes: Iterable[Vote]) -> int:
     """Return an upper bound on the length of the audit entry for a ballot."""
-    return ENVELOPE_BYTES + sum(len(vote.line) + VOTE_ID_BYTES for vote in votes)
+    return ENVELOPE_BYTES + sum([len(vote.line) + VOTE_ID_BYTES for vote in votes])
 
 
 @cache

@@ -47,7 +47,7 @@ def tally_of(state: State, item: OpenProposal, cause: TallyCause, close: Signed[
         threshold_used=str(poll.terms.threshold),
         is_critical=poll.terms.is_critical,
         # The mappings have the order of their encoding, so that a cached tally yields the same output as a stored one.
-        votes={voter: CountedVote(vote.vote.value, vote.entry) for voter, vote in sorted(item.votes.items())},
+        votes={voter: CountedVote(vote.proof.item.value, vote.entry) for voter, vote in sorted(item.votes.items())},
         # §12: the votes of a voter that is proven to have signed contradictory statements count as abstentions.
         excluded={voter: state.faulty[voter] for voter in sorted(item.votes) if voter in state.faulty},
         close=close,

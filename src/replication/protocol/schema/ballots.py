@@ -87,6 +87,11 @@ class SignedBallot(_SignedItems, frozen=True, tag="signedballot"):
         """Whether the votes are late votes. A valid ballot does not mix them with others."""
         return self.votes[0].late
 
+    @cached
+    def positions(self) -> dict[str, int]:
+        """The index of the vote on each proposal, by the proposal's digest."""
+        return {vote.proposal: index for index, vote in enumerate(self.votes)}
+
     @classmethod
     def by(cls, signer: str, key: Signer, cluster: str, epoch: int, votes: tuple[Vote, ...]) -> SignedBallot:
         """Sign `votes` as one ballot."""
@@ -128,7 +133,7 @@ class InclusionProof(TaggedStruct, Generic[L], frozen=True, tag="inclusionproof"
         if not isinstance(record, Batch if isinstance(self.item, Proposal) else Ballot):
             return False
         try:
-            root = root_from_path(self.item.line, self.index, record.size, [bytes.fromhex(node) for node in self.path])
+            root = root_from_path(self.item.line, self.index, record.size, [*map(bytes.fromhex, self.path)])
         except ValueError:
             return False
         return root.hex() == record.root

@@ -34,4 +34,4 @@ class ReportTerms(CanonicalStruct, frozen=True):
 
 def key_hash(request_id: str) -> str:
     """Return the hash of the incident's key in a report's request ID, or "" if the ID has another form."""
-    return request_id[9:41] if _REPORT_ID.fullmatch(request_id) else ""
+    return request_id[9:41] if request_id[:9] == "incident." and _REPORT_ID.fullmatch(request_id) else ""

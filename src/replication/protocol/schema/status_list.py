@@ -211,6 +211,7 @@ def holds_reaching(name: str, listed: Callable[[str], Iterable[Hold]]) -> Iterab
     return [*(hold for hold in listed(name) if not hold.is_wide), *(hold for hold in listed(folded) if hold.is_wide)]
 
 
+@lru_cache(maxsize=BUCKETS)
 def bucket_of(name: str) -> int:
     """Return the index of the top-level bucket for items with this name."""
     return sha256(name.encode()).digest()[0]
@@ -251,7 +252,7 @@ class Bucket:
     def __init__(self, lines: Mapping[Key, bytes], branches: Sequence[Bucket] = ()) -> None:
         self.lines = lines
         self.branches = branches
-        self.count: int = len(lines) + sum(branch.count for branch in branches)
+        self.count: int = len(lines) + (sum(branch.count for branch in branches) if branches else 0)
 
     @classmethod
     def of(cls, lines: Mapping[Key, bytes], depth: int = 0) -> Bucket:
@@ -388,8 +389,12 @@ class StatusList:
     def widened(self, hold: Hold) -> Hold:
         """Return the wide form of a hold, or the hold itself if its name has no room for another wide one."""
         wide = structs.replace(hold, is_wide=True)
+        name = wide.name
+        leaf = self.buckets[bucket_of(name)].leaf_of(name)
+        if leaf.count < _MAX_WIDE[hold.action]:
+            return wide
         kind = "prop-" if hold.action == "restrict" else hold.action
-        keys = self.buckets[bucket_of(wide.name)].leaf_of(wide.name).hold_keys.get(wide.name, ())
+        keys = [key for key in leaf.lines if key[0] == name and key[1] == type_tag(Hold)]
         others = sum(slot.startswith(kind) and " " in slot and slot != wide.slot for _, _, slot in keys)
         return wide if others < _MAX_WIDE[hold.action] else hold
 
