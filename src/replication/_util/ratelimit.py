@@ -53,10 +53,10 @@ class RateLimiter:
         """Return whether `name` has used more than its budget."""
         return self._due.get(name, now) > now
 
-    def refund(self, name: str) -> None:
-        """Give one unit back to the budget of `name`."""
+    def refund(self, name: str, count: int = 1) -> None:
+        """Give `count` units back to the budget of `name`."""
         if name in self._due:
-            self._due[name] -= self._interval
+            self._due[name] -= count * self._interval
 
     def reset(self, name: str) -> None:
         """Give `name` its full budget."""

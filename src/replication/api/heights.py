@@ -17,8 +17,12 @@ HEIGHTS_KEY: Final = "acp-heights-bin"
 PROOF_KEY: Final = "acp-proof-bin"
 """The key of the request metadata that asks for the `proof` of a decided proposal."""
 
+PROOF_BESIDE: Final = b"1"
+PROOF_ALONE: Final = b"alone"
+"""The value of `PROOF_KEY` with which a node may leave out what the proof of a new decision shows anyway."""
+
 HEIGHTS_VERSION: Final = 4
-"""The protocol version from which every node sends heights, proofs and signed refusals."""
+"""The protocol version from which every node sends heights, proofs and signed refusals, and has `ProposeMany`."""
 
 NO_ATTESTATION: Final = 2**64 - 1
 """The `attested` height of a node that may not sign, and so may have forgotten what it has signed."""

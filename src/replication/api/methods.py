@@ -55,6 +55,7 @@ from replication.api.messages.voting import (
     GetProposalRequest,
     GetSummaryRequest,
     ListProposalsRequest,
+    ProposeManyRequest,
     ProposeRequest,
     RecordExecutionRequest,
     ReportExecutionRequest,
@@ -95,6 +96,7 @@ OPERATORS: Final = frozenset({Role.OPERATOR, Role.ADMIN})
 
 _ROLES: Final[Mapping[type[Any], frozenset[Role]]] = {
     ProposeRequest: OPERATORS,
+    ProposeManyRequest: OPERATORS,
     CastVoteRequest: OPERATORS,
     CloseProposalRequest: OPERATORS,
     RecordExecutionRequest: OPERATORS,

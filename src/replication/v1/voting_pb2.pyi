@@ -299,6 +299,57 @@ class ProposeRequest(_message.Message):
 Global___ProposeRequest: _TypeAlias = ProposeRequest  # noqa: Y015
 
 @_typing.final
+class ProposeManyRequest(_message.Message):
+    """The request of `ProposeMany`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUESTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def requests(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The encoded `ProposeRequest` of each call."""
+
+    def __init__(
+        self,
+        *,
+        requests: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["requests", b"requests"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProposeManyRequest: _TypeAlias = ProposeManyRequest  # noqa: Y015
+
+@_typing.final
+class ProposeManyResponse(_message.Message):
+    """The response of `ProposeMany`."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESPONSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def responses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The encoded `ProposalInfo` for each request, in the same order. It is empty if the request failed, took more than
+        twice as long as the fastest one plus 0.1 s, or did not fit into 2 MiB. The proposal may still have been committed.
+        Send such a request again with `Propose`, which returns its result or its error.
+        """
+
+    def __init__(
+        self,
+        *,
+        responses: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["responses", b"responses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProposeManyResponse: _TypeAlias = ProposeManyResponse  # noqa: Y015
+
+@_typing.final
 class Restriction(_message.Message):
     """The limits that a restrict places on an agent and its sub-agents. A pattern matches a tool's name with or without
     its qualifiers, ignoring case, and "*" matches any text. A restriction has 1 to 32 patterns.
@@ -416,7 +467,8 @@ class ProposalInfo(_message.Message):
     """Whether this is an open quarantine without evidence, with the default deadline, that no voter can close."""
     proof: _builtins.bytes
     """For a decided proposal, if the request has the metadata `acp-proof-bin`: the signed records behind this message, as
-    a `proposalproof` in canonical JSON. Lists omit it.
+    a `proposalproof` in canonical JSON. Lists omit it. If the metadata has the value `alone`, a decision that was made
+    during the call may come with no other field.
     """
     is_superseded: _builtins.bool
     """The approved action was ended before an executor reported success: a terminate by a release or a newer terminate,

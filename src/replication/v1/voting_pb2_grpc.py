@@ -41,6 +41,11 @@ class VotingServiceStub(object):
                 request_serializer=replication_dot_v1_dot_voting__pb2.ProposeRequest.SerializeToString,
                 response_deserializer=replication_dot_v1_dot_voting__pb2.ProposalInfo.FromString,
                 _registered_method=True)
+        self.ProposeMany = channel.unary_unary(
+                '/replication.v1.VotingService/ProposeMany',
+                request_serializer=replication_dot_v1_dot_voting__pb2.ProposeManyRequest.SerializeToString,
+                response_deserializer=replication_dot_v1_dot_voting__pb2.ProposeManyResponse.FromString,
+                _registered_method=True)
         self.CastVote = channel.unary_unary(
                 '/replication.v1.VotingService/CastVote',
                 request_serializer=replication_dot_v1_dot_voting__pb2.CastVoteRequest.SerializeToString,
@@ -150,6 +155,13 @@ class VotingServiceServicer(object):
     def Propose(self, request, context):
         """Creates a proposal, which the receiving node signs as the proposer. Returns when the proposal is committed, or when
         it is decided if `wait_for_decision` is set.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ProposeMany(self, request, context):
+        """Runs up to 64 calls of `Propose` at once. Each has its own result, and counts against the caller's quotas.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -310,6 +322,11 @@ def add_VotingServiceServicer_to_server(servicer, server):
                     request_deserializer=replication_dot_v1_dot_voting__pb2.ProposeRequest.FromString,
                     response_serializer=replication_dot_v1_dot_voting__pb2.ProposalInfo.SerializeToString,
             ),
+            'ProposeMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.ProposeMany,
+                    request_deserializer=replication_dot_v1_dot_voting__pb2.ProposeManyRequest.FromString,
+                    response_serializer=replication_dot_v1_dot_voting__pb2.ProposeManyResponse.SerializeToString,
+            ),
             'CastVote': grpc.unary_unary_rpc_method_handler(
                     servicer.CastVote,
                     request_deserializer=replication_dot_v1_dot_voting__pb2.CastVoteRequest.FromString,
@@ -439,6 +456,33 @@ class VotingService(object):
             '/replication.v1.VotingService/Propose',
             replication_dot_v1_dot_voting__pb2.ProposeRequest.SerializeToString,
             replication_dot_v1_dot_voting__pb2.ProposalInfo.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ProposeMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/replication.v1.VotingService/ProposeMany',
+            replication_dot_v1_dot_voting__pb2.ProposeManyRequest.SerializeToString,
+            replication_dot_v1_dot_voting__pb2.ProposeManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -45,6 +45,8 @@ class VotingServiceStub:
     """Creates a proposal, which the receiving node signs as the proposer. Returns when the proposal is committed, or when
     it is decided if `wait_for_decision` is set.
     """
+    ProposeMany: _grpc.UnaryUnaryMultiCallable[_voting_pb2.ProposeManyRequest, _voting_pb2.ProposeManyResponse]
+    """Runs up to 64 calls of `Propose` at once. Each has its own result, and counts against the caller's quotas."""
     CastVote: _grpc.UnaryUnaryMultiCallable[_voting_pb2.CastVoteRequest, _voting_pb2.ProposalInfo]
     """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
     pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
@@ -108,6 +110,8 @@ class VotingServiceAsyncStub(VotingServiceStub):
     """Creates a proposal, which the receiving node signs as the proposer. Returns when the proposal is committed, or when
     it is decided if `wait_for_decision` is set.
     """
+    ProposeMany: _aio.UnaryUnaryMultiCallable[_voting_pb2.ProposeManyRequest, _voting_pb2.ProposeManyResponse]  # type: ignore[assignment]
+    """Runs up to 64 calls of `Propose` at once. Each has its own result, and counts against the caller's quotas."""
     CastVote: _aio.UnaryUnaryMultiCallable[_voting_pb2.CastVoteRequest, _voting_pb2.ProposalInfo]  # type: ignore[assignment]
     """Casts the vote of the receiving node's voter. The caller must use the node's local socket, or a key that the node
     pins. For ten minutes after the decision, the vote is recorded but not counted, and the response has it in
@@ -174,6 +178,14 @@ class VotingServiceServicer(metaclass=_abc_1.ABCMeta):
         """Creates a proposal, which the receiving node signs as the proposer. Returns when the proposal is committed, or when
         it is decided if `wait_for_decision` is set.
         """
+
+    @_abc_1.abstractmethod
+    def ProposeMany(
+        self,
+        request: _voting_pb2.ProposeManyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_voting_pb2.ProposeManyResponse, _abc.Awaitable[_voting_pb2.ProposeManyResponse]]:
+        """Runs up to 64 calls of `Propose` at once. Each has its own result, and counts against the caller's quotas."""
 
     @_abc_1.abstractmethod
     def CastVote(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final, TypeVar
 
 from replication._util.grouping import group_by_key
@@ -13,6 +13,7 @@ from replication.api.client.reads import time_left
 from replication.api.client.replies import CallTerms, CallTurn, NodeReply
 from replication.api.client.transport import Transport, call_scope, require_timeout
 from replication.api.client.witnesses import confirmed
+from replication.api.heights import PROOF_BESIDE
 from replication.errors import (
     DeadlineExceededError,
     RemoteError,
@@ -46,6 +47,7 @@ async def first_accepted(
     is_proven: Callable[[RemoteError], Awaitable[bool]] = _never,
     first: CallTurn | None = None,
     waits: bool = False,
+    proof: bytes = PROOF_BESIDE,
 ) -> T:
     """Send an idempotent request to one node after another, and return the first result of `accept`.
 
@@ -61,10 +63,11 @@ async def first_accepted(
         first: The first attempt, which may name the voter to begin with.
         waits: Whether the request is meant to take long. Any other request also goes to the next node while one is
             silent. A busy node is not silent, so that a burst of requests does not multiply.
+        proof: How a node should send the proof of a decided proposal.
     """
     require_timeout(seconds)
     deadline = time.monotonic() + seconds
-    terms = CallTerms(transport.height, wants_proof=transport.epoch is not None)
+    terms = CallTerms(transport.height, b"" if transport.epoch is None else proof)
     max_faulty, quorum = (0, 1) if transport.epoch is None else (transport.epoch.max_faulty, transport.epoch.quorum)
     first = first or CallTurn()
     taken = first.taken
@@ -78,8 +81,7 @@ async def first_accepted(
         try:
             return await accept(reply)
         except (ResponseError, VerificationError) as error:
-            if not isinstance(error, OutgrownError):
-                transport.avoid(reply.voter, str(error))
+            blame(transport, reply.voter, error)
             raise
 
     def start(turn: CallTurn | None = None) -> CallTurn:
@@ -121,6 +123,28 @@ async def first_accepted(
             raise _agreed(refusals, max_faulty) or (failures or refusals)[-1]
         finally:
             await cancel_all(turns)
+
+
+def blame(transport: Transport, voter: str, error: ResponseError | VerificationError) -> None:
+    """Avoid a voter whose answer has failed a check, unless a correct voter's answer would have failed too."""
+    if not isinstance(error, OutgrownError):
+        transport.avoid(voter, str(error))
+
+
+async def within_patience(
+    transport: Transport, work: Coroutine[Any, Any, T], turn: CallTurn, seconds: float
+) -> T | None:
+    """Return the result of a call, or cancel it and return None once its voter has stalled or `seconds` are over."""
+    ends = turn.since + seconds
+    waiting = asyncio.create_task(work)
+    try:
+        while (patience := min(transport.patience(turn, PATIENCE_SECONDS), ends - time.monotonic())) > 0:
+            if (await asyncio.wait([waiting], timeout=patience))[0]:
+                return waiting.result()
+        return None
+    finally:
+        if not waiting.done():
+            await cancel_all([waiting])
 
 
 def _agreed(refusals: list[RemoteError], max_faulty: int) -> RemoteError | None:

@@ -3,28 +3,29 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 
 from msgspec.structs import replace
 
 from agent_consensus.formats.canonical import canonical_json, parse_canonical
+from replication._util.codec import encode
 from replication._util.limits import PROTOCOL_VERSION
 from replication._util.tasks import cancel_all
 from replication._util.times import host_time_ms
-from replication.api.client.failover import PATIENCE_SECONDS, first_accepted
+from replication.api.client.failover import blame, first_accepted, within_patience
 from replication.api.client.proofs import proven_proposal
-from replication.api.client.reads import Reader, doubted, time_left
+from replication.api.client.reads import Reader, ReadSeries, doubted, time_left
 from replication.api.client.replies import CallTurn, NodeReply
 from replication.api.client.salts import retry_id
-from replication.api.client.transport import Transport, require_timeout
+from replication.api.client.shared_calls import SharedCalls
+from replication.api.client.transport import HEDGE_SECONDS, Transport, require_timeout
 from replication.api.descriptions import ProposalProof
-from replication.api.heights import HEIGHTS_VERSION
+from replication.api.heights import HEIGHTS_VERSION, PROOF_ALONE, PROOF_BESIDE
 from replication.api.incidents import answers, is_outdated, is_superseded_report
 from replication.api.messages.audit import ListEntriesRequest
 from replication.api.messages.voting import GetCertificateRequest, GetProposalRequest, ProposalInfo, ProposeRequest
@@ -38,6 +39,7 @@ from replication.errors import (
     UnavailableError,
     UndecidedError,
     UsageError,
+    VerificationError,
 )
 from replication.protocol.errors import OutgrownError
 from replication.protocol.schema.incidents import key_hash
@@ -80,8 +82,11 @@ class Proposals:
         self._reader = reader
         self._epochs = epochs
         self._seconds = seconds
+        self._shared = SharedCalls(transport)
 
-    async def get(self, request: GetProposalRequest, seconds: float, node: str | None) -> ProposalInfo:
+    async def get(
+        self, request: GetProposalRequest, seconds: float, node: str | None, series: ReadSeries | None = None
+    ) -> ProposalInfo:
         """Return a proposal. A decision always rests on f + 1 voters or on its certificate."""
         deadline = time.monotonic() + seconds
 
@@ -90,7 +95,7 @@ class Proposals:
             return await self._proven(reply, deadline)
 
         if self._reader.can_confirm(node):
-            proposal: ProposalInfo = await self._reader.read(request, seconds, node)
+            proposal: ProposalInfo = await self._reader.read(request, seconds, node, series)
             if proposal.verified or not proposal.decided:
                 return _require(proposal, lambda claimed: claimed.id == request.proposal_id)
             seconds = max(time_left(deadline), FINAL_QUERY_SECONDS)
@@ -139,20 +144,34 @@ class Proposals:
             UndecidedError: The wait has ended without a verified decision.
         """
         start = self._start()
-        if not request.wait_for_decision:
-            return (await self._submit(request, seconds, node, start, CallTurn()))[0]
-        if self._epochs is None:
+        if request.wait_for_decision and self._epochs is None:
             raise UsageError("Waiting for a decision requires the genesis file. Set genesis in the ClientConfig.")
         require_timeout(seconds)
         began = time.monotonic()
+        # A shared release is never decided at once. If it were rejected between two calls, the second would repeat it.
+        is_quick = not (on_open or (request.action == RELEASE and request.cooldown_ms is not None))
+        shared = await self._shared.send(request, seconds, node) if is_quick and self._reads_proofs else None
+        if (
+            shared
+            and shared.reply
+            and (proposal := await self._from_shared(shared.reply, request, node, start, began + seconds))
+        ):
+            return proposal
+        if not request.wait_for_decision or self._epochs is None:
+            # A node that has left a shared call unanswered has used up a part of the client's patience.
+            spent = time.monotonic() - began
+            turn = CallTurn(share=max(1 - spent / HEDGE_SECONDS, 0.1))
+            return (await self._submit(request, seconds, node, start, turn, spent=spent))[0]
         deadline = began + seconds if is_timed else math.inf
         # A node that waits for votes is as silent as a frozen one. It gets half of the usual patience for a call that
         # waits, which mostly suffices, and the other half for one that it can answer at once.
-        turn = CallTurn(voter=node or (await self._transport.voters_by_preference(0))[0], share=0.5)
-        # A shared release is never decided at once. If it were rejected between two calls, the second would repeat it.
-        is_slow = request.action == RELEASE and request.cooldown_ms is not None
-        if not (is_slow or on_open) and (decided := await self._quick_decision(request, seconds, node, start, turn)):
-            return decided
+        voter = shared.voter if shared else node or (await self._transport.voters_by_preference(0))[0]
+        turn = CallTurn(voter=voter, share=0.5)
+        if is_quick and not shared:
+            waiting = self._submit(request, seconds, node, start, turn, waits=True)
+            with suppress(DeadlineExceededError, UnavailableError):
+                if decided := await within_patience(self._transport, waiting, turn, seconds / 2):
+                    return decided[0]
         retries = 0 if node else self._epochs.latest.max_faulty
         turn = CallTurn(voter=turn.voter, share=0.5)
         while True:
@@ -170,21 +189,17 @@ class Proposals:
                     raise
                 turn, began = CallTurn(), began if is_timed else time.monotonic()
 
-    async def _quick_decision(
-        self, request: ProposeRequest, seconds: float, node: str | None, start: _Start, turn: CallTurn
+    async def _from_shared(
+        self, reply: NodeReply, request: ProposeRequest, node: str | None, start: _Start, deadline: float
     ) -> ProposalInfo | None:
-        """Return the decision if a single call brings it before the client's patience or half of its time is over."""
-        ends = turn.since + seconds / 2
-        waiting = asyncio.create_task(self._submit(request, seconds, node, start, turn, waits=True))
+        """Return the proposal in a reply from a shared call, or None if the request must be sent again."""
         try:
-            while (patience := min(self._transport.patience(turn, PATIENCE_SECONDS), ends - time.monotonic())) > 0:
-                if (await asyncio.wait([waiting], timeout=patience))[0]:
-                    with suppress(DeadlineExceededError, UnavailableError):
-                        return waiting.result()[0]
-                    break
-            return None
-        finally:
-            await cancel_all([waiting])
+            return (await self._accepted(request, node, start, deadline, reply, waits=request.wait_for_decision))[0]
+        except (ResponseError, VerificationError) as error:
+            blame(self._transport, reply.voter, error)
+        except RemoteError:
+            pass
+        return None
 
     @property
     def _reads_proofs(self) -> bool:
@@ -279,25 +294,7 @@ class Proposals:
         """
         require_timeout(seconds)
         deadline = time.monotonic() + seconds - spent
-
-        def is_done(proposal: ProposalInfo) -> bool:
-            return self._is_same(request, proposal, start) and (proposal.decided or not waits)
-
-        async def accept(reply: NodeReply) -> tuple[ProposalInfo, str]:
-            if request.wait_for_decision and not reply.value.decided and not request.cooldown_ms:
-                return _require(reply.value, is_done), reply.voter
-            proposal = await self._confirmed(reply, is_done, deadline, start)
-            if request.wait_for_decision and proposal.decided and not proposal.verified:
-                raise ResponseError(
-                    f"{reply.voter} reports {proposal.id} as decided, but cannot prove that to this client. "
-                    "Let the client contact all voters"
-                )
-            if is_outdated(request, proposal) or (request.cooldown_ms and is_superseded_report(proposal)):
-                if is_repeat:
-                    raise ResponseError(f"{reply.voter} returned {proposal.id}, which no longer answers the report")
-                turn = CallTurn(voter=reply.voter)
-                return await self._submit(request, time_left(deadline), node, start, turn, waits=waits, is_repeat=True)
-            return _with_evidence(proposal, request), reply.voter
+        accept = partial(self._accepted, request, node, start, deadline, waits=waits, is_repeat=is_repeat)
 
         async def is_proven(refusal: RemoteError) -> bool:
             """Check a conflict with an earlier proposal of the same voter, which the next voter would not have.
@@ -320,8 +317,17 @@ class Proposals:
 
         try:
             sent = replace(request, wait_for_decision=waits)
+            proof = PROOF_ALONE if self._reads_proofs else PROOF_BESIDE
             return await first_accepted(
-                self._transport, sent, time_left(deadline), node, accept, is_proven=is_proven, first=first, waits=waits
+                self._transport,
+                sent,
+                time_left(deadline),
+                node,
+                accept,
+                is_proven=is_proven,
+                first=first,
+                waits=waits,
+                proof=proof,
             )
         except (DeadlineExceededError, UnavailableError, ResponseError) as error:
             is_timeout = type(error) is DeadlineExceededError
@@ -336,15 +342,49 @@ class Proposals:
                 error.metadata |= retry
             raise
 
+    async def _accepted(
+        self,
+        request: ProposeRequest,
+        node: str | None,
+        start: _Start,
+        deadline: float,
+        reply: NodeReply,
+        *,
+        waits: bool,
+        is_repeat: bool = False,
+    ) -> tuple[ProposalInfo, str]:
+        """Return what `_submit` returns for a reply, or raise `ResponseError` or `VerificationError`."""
+
+        def is_done(proposal: ProposalInfo) -> bool:
+            return self._is_same(request, proposal, start) and (proposal.decided or not waits)
+
+        if request.wait_for_decision and not (reply.is_proof_alone or reply.value.decided or request.cooldown_ms):
+            return _require(reply.value, is_done), reply.voter
+        proposal = await self._confirmed(reply, is_done, deadline, start)
+        if request.wait_for_decision and proposal.decided and not proposal.verified:
+            raise ResponseError(
+                f"{reply.voter} reports {proposal.id} as decided, but cannot prove that to this client. "
+                "Let the client contact all voters"
+            )
+        if is_outdated(request, proposal) or (request.cooldown_ms and is_superseded_report(proposal)):
+            if is_repeat:
+                raise ResponseError(f"{reply.voter} returned {proposal.id}, which no longer answers the report")
+            turn = CallTurn(voter=reply.voter)
+            return await self._submit(request, time_left(deadline), node, start, turn, waits=waits, is_repeat=True)
+        return _with_evidence(proposal, request), reply.voter
+
     async def _confirmed(self, reply: NodeReply, is_done: Check, deadline: float, start: _Start) -> ProposalInfo:
         """Return the proposal in the reply to a write, or raise `ResponseError` unless the write took effect."""
-        claimed = _require(reply.value, is_done)
+        proof = reply.proof if self._reads_proofs else None
+        is_alone = proof is not None and reply.is_proof_alone
+        claimed = _require(self._shown_by(proof) if proof and is_alone else reply.value, is_done)
+        require(claimed.entry > 0 or not is_alone, f"the proof of {claimed.id} lacks its audit entry")
         proven = None
-        if self._reads_proofs and reply.proof:
-            proven = _require(await self._proven(reply, deadline), is_done)
+        if proof:
+            proven = claimed if is_alone else _require(await self._proven(reply, deadline), is_done)
             # A proof shows neither erased evidence, nor that a change was skipped, nor that nothing has happened since.
             is_whole = proven.evidence is not None and not proven.kind.is_change and not claimed.is_superseded
-            header = reply.proof.certificate.commit.record.header
+            header = proof.certificate.commit.record.header
             is_new = header.height > start.height and header.time_ms > start.time_ms - SKEW_MS
             if proven.verified and is_whole and is_new and not _may_be_released(proven, start):
                 return proven
@@ -388,10 +428,9 @@ class Proposals:
             fetched = await self._transport.unary(GetCertificateRequest(claimed.id), time_left(deadline), reply.voter)
             proof = ProposalProof(read(fetched.text.encode(), DecisionCertificate))
         try:
-            proven = proven_proposal(proof, self._epochs)
+            proven = self._shown_by(proof)
         except OutgrownError:
             return claimed
-        self._transport.has_seen(proof.certificate.commit.record.height)
         require(proven.id == claimed.id, f"the proof of {claimed.id} is about {proven.id}")
         if (proven.decision, proven.digest) != (claimed.decision, claimed.digest):
             self._transport.avoid(reply.voter, f"its answer contradicts the decision certificate of {claimed.id}")
@@ -401,13 +440,18 @@ class Proposals:
         require(proven.entry > 0 or not reply.proof, f"the proof of {claimed.id} lacks its audit entry")
         return proven
 
+    def _shown_by(self, proof: ProposalProof) -> ProposalInfo:
+        proven = proven_proposal(proof, cast("EpochChain", self._epochs))
+        self._transport.has_seen(proof.certificate.commit.record.height)
+        return proven
+
 
 def content(proposal: ProposeRequest | ProposalInfo | CertificateReport) -> tuple[str, ...]:
     """Return the fields that identify a proposal: its request ID, action, target, restriction and evidence.
 
     The result is the same for a proposal's request, response and decision certificate, so they can be compared.
     """
-    evidence = json.dumps(proposal.evidence, sort_keys=True)
+    evidence = encode(proposal.evidence).decode()
     return proposal.request_id, proposal.action, proposal.target, repr(proposal.restriction), evidence
 
 

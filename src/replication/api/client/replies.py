@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import time
 from dataclasses import dataclass, field
-from functools import cached_property
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
+from replication._util.codec import cached
 from replication.api.convert import FieldError, from_message
 from replication.api.descriptions import ProposalProof
 from replication.api.heights import Heights
@@ -22,13 +22,13 @@ class CallTerms(NamedTuple):
 
     Attributes:
         min_height: The block that the node must have, or None to take any answer and get no heights.
-        wants_proof: Whether the node should add the proof of a decided proposal.
+        proof: The value of `PROOF_KEY`, if the node should send the proof of a decided proposal.
         is_testimony: Whether the reply will be compared with those of other voters. It must then be signed, and a
             signed refusal is a reply too.
     """
 
     min_height: int | None = None
-    wants_proof: bool = False
+    proof: bytes = b""
     is_testimony: bool = False
 
 
@@ -51,25 +51,35 @@ class NodeReply:
     heights: Heights | None = None
     refusal: RemoteError | None = None
 
-    @cached_property
-    def _parsed(self) -> tuple[Any, bytes]:
+    @cached
+    def _message(self) -> Any:
         try:
-            message = self.call.response_message.FromString(self.raw)
-            return from_message(message, self.call.response), getattr(message, "proof", b"")
-        except (DecodeError, FieldError) as error:
-            raise ResponseError(f"the node's response to {self.call.method} is invalid: {error}") from error
+            return self.call.response_message.FromString(self.raw)
+        except DecodeError as error:
+            raise self._invalid(error) from error
 
-    @property
+    def _invalid(self, error: Exception) -> ResponseError:
+        return ResponseError(f"the node's response to {self.call.method} is invalid: {error}")
+
+    @cached
     def value(self) -> Any:
         """The validated response. Reading it raises the node's refusal, or `ResponseError` if it is invalid."""
         if self.refusal is not None:
             raise self.refusal
-        return self._parsed[0]
+        try:
+            return from_message(self._message, self.call.response)
+        except FieldError as error:
+            raise self._invalid(error) from error
 
-    @cached_property
+    @cached
     def proof(self) -> ProposalProof | None:
-        """The unverified proof that came with the response. Reading a malformed one raises `VerificationError`."""
-        return read(self._parsed[1], ProposalProof) if self._parsed[1] else None
+        """The unverified proof that came with a proposal. Reading a malformed one raises `VerificationError`."""
+        return read(raw, ProposalProof) if (raw := self._message.proof) else None
+
+    @property
+    def is_proof_alone(self) -> bool:
+        """Whether a proposal has come as its `proof` and without a `value`."""
+        return not self._message.id and self.proof is not None
 
 
 @dataclass(slots=True, eq=False)

@@ -149,6 +149,11 @@ def call_id(value: str) -> Iterator[None]:
         _CALL_ID.reset(token)
 
 
+def has_call_id() -> bool:
+    """Return whether the current task is inside a `with call_id` block."""
+    return bool(_CALL_ID.get())
+
+
 @contextmanager
 def _call_scope() -> Iterator[str]:
     """Yield the ID of a new call, and attach the ID to any `RemoteError` that the call raises."""
@@ -304,7 +309,7 @@ class _EndpointChannel:
         chain = self.epochs.chain if self.epochs is not None and is_signed else None
         challenge = b"" if chain is None else new_challenge()
         min_height = b"" if terms.min_height is None else terms.min_height.to_bytes(8)
-        wanted = (CHALLENGE_KEY, challenge), (MIN_HEIGHT_KEY, min_height), (PROOF_KEY, b"1" * terms.wants_proof)
+        wanted = (CHALLENGE_KEY, challenge), (MIN_HEIGHT_KEY, min_height), (PROOF_KEY, terms.proof)
         metadata = ((CALL_ID_KEY, call_id), *(item for item in wanted if item[1]))
         timeout = None if deadline == math.inf else max(deadline - time.monotonic(), 0.001)
         rpc = multicallable(call.path)(request, timeout=timeout, metadata=metadata)

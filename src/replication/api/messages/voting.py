@@ -26,6 +26,8 @@ from replication.protocol.schema.tool_calls.grants import Grant
 FIRST_CALL_POSITION: Final = 10**15
 """The position at which pending tool calls begin in a list of open proposals. Every proposal number is lower."""
 
+MAX_SHARED_REQUESTS: Final = 64
+"""The requests in one `ProposeManyRequest`."""
 
 MAX_PROGRESS_RECORDS: Final = 32
 """The records in one `ReportProgressRequest`. Twice as many of an executor's can be pending at a node."""
@@ -370,6 +372,18 @@ class ProposeRequest(Request[ProposalInfo], frozen=True):
     earlier_id: OptionalReportId = ""
     awaited_id: Annotated[str, Meta(pattern=r"\A(?:prop-[0-9]{4,16})?\Z")] = ""
     literal: bool = False
+
+
+class ProposeManyResponse(Struct, frozen=True):
+    """The encoded response to each request of a `ProposeManyRequest`, or empty bytes in its place."""
+
+    responses: tuple[bytes, ...]
+
+
+class ProposeManyRequest(Request[ProposeManyResponse], frozen=True):
+    """Encoded `ProposeRequest`s that share one call."""
+
+    requests: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=MAX_SHARED_REQUESTS)]
 
 
 class CastVoteRequest(Request[ProposalInfo], frozen=True):

@@ -62,11 +62,12 @@ def proposal_proof(store: Store, proposal_id: str) -> bytes:
         return b""
     chain = store.chain
     cited = list(store.proposals.ballots_of(late_key(proposal_id), 0, MAX_VOTERS))
-    if row.status == "executed" and chain.proposal_of(row.entry).kind.is_change:
+    proposal = chain.proposal_of(row.entry)
+    if row.status == "executed" and proposal.kind.is_change:
         changes = chain.entries(row.tally, MAX_VOTERS, AuditEventType.GOVERNANCE)
         cited += (entry for _, entry in changes if entry.proposal_id == proposal_id)
     sequences = (row.entry, *(entry.sequence for entry in (*store.proposals.receipts(row), *cited)))
-    disclosure = store.disclosures.get(row.number)
+    disclosure = store.disclosures.get(row.number) if proposal.call else None  # Only a call has excerpts.
     return encode(
         ProposalProof(
             certificate_of(store, row.entry, chain.proof_of(row.tally), ()),

@@ -43,15 +43,17 @@ from replication._util.limits import LOCAL_OPERATOR
 from replication._util.listener import MAX_FLEET_CONNECTIONS
 from replication._util.ratelimit import RateLimiter
 from replication.api.channels import EPOCH_REVISION_KEY
-from replication.api.convert import FieldError
+from replication.api.convert import FieldError, from_message, to_message
 from replication.api.heights import HEIGHTS_KEY, MIN_HEIGHT_KEY, Heights
 from replication.api.key_proofs import CHALLENGE_KEY, HELLO_KEY, SIGNATURE_KEY, metadata_value, refusal_bytes
 from replication.api.messages.cluster import MAX_OVERDUE_CLIENTS, OverdueClient
+from replication.api.messages.voting import ProposeManyRequest, ProposeManyResponse
 from replication.api.methods import CALLS, ENFORCERS, READERS, REQUEST_PERMITS_PATH
 from replication.errors import CallerError
 from replication.node.errors import RequestRejectedError
 from replication.node.rpc.answers import LogProgress
 from replication.node.rpc.pinned_keys import PinnedKeys
+from replication.node.rpc.shared_calls import answer_together
 from replication.node.runtime import quotas
 from replication.node.runtime.caller import Caller, Context, caller_of
 from replication.node.runtime.counters import RpcMetrics
@@ -142,8 +144,8 @@ class _Slots:
         self._counts: Counter[str] = Counter()
         self._total = 0
 
-    def take(self, caller: Caller, context: Context) -> None:
-        """Count a call against the concurrency limits, or reject the call if a limit is reached.
+    def take(self, caller: Caller, context: Context, count: int = 1) -> None:
+        """Count a call `count` times against the concurrency limits, or reject the call if a limit is reached.
 
         The call counts until its response is read or the call is canceled.
         """
@@ -151,8 +153,9 @@ class _Slots:
         account = caller.account
         in_use = self._counts[account]
         is_client = not caller.voter_key
-        has_room = in_use < share.guaranteed or (in_use < share.per_client and self._total < share.total)
-        if not (has_room if is_client else in_use < share.per_voter):
+        wanted = in_use + count
+        has_room = wanted <= share.guaranteed or (wanted <= share.per_client and self._total + count <= share.total)
+        if not (has_room if is_client else wanted <= share.per_voter):
             raise RequestRejectedError(
                 self._reason,
                 (
@@ -160,13 +163,13 @@ class _Slots:
                     f"{self._total} from all clients. {self._advice}"
                 ),
             )
-        self._counts[account] += 1
-        self._total += is_client
-        _on_call_done(context, lambda: self._release(account, is_client))
+        self._counts[account] += count
+        self._total += count * is_client
+        _on_call_done(context, lambda: self._release(account, is_client, count))
 
-    def _release(self, account: str, is_client: bool) -> None:
-        self._total -= is_client
-        self._counts[account] -= 1
+    def _release(self, account: str, is_client: bool, count: int) -> None:
+        self._total -= count * is_client
+        self._counts[account] -= count
         if not self._counts[account]:
             del self._counts[account]
 
@@ -248,6 +251,41 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
             wrapped = self._wrap(method, handler)
             self._handlers[method] = wrapped
         return wrapped
+
+    def shared(self, single: Any) -> grpc.RpcMethodHandler[Any, Any]:
+        """Return the handler of `ProposeMany`, which passes each request to `single`, the handler of `Propose`.
+
+        Each request takes a slot, uses CPU time, and counts as abandoned or rejected like a call of its own.
+        """
+        call = CALLS[ProposeManyRequest]
+
+        async def handle(raw: bytes, context: Context) -> Message:
+            return await single.unary_unary(_parsed(raw, single.request_deserializer), context)  # type: ignore[no-any-return]
+
+        async def answer(context: Context, raw: bytes) -> bytes:
+            try:
+                await self._cpu_limiter.throttle()
+                return (
+                    await self._cpu_limiter.charged(handle(raw, context), quotas.FREE_SHARED_STEP_MS)
+                ).SerializeToString()
+            except Exception:  # The client repeats the request by itself, which reports and logs the error.
+                self._rejections.reserve(CALLER.get().name, time.monotonic())
+                return b""
+
+        async def respond(request: ProposeManyRequest, context: Context) -> Message:
+            self._calls.take(caller_of(context), context, len(request.requests) - 1)
+            self._limit_abandoned_calls(call.path, context, len(request.requests) - 1)
+            # A rejection must not delay the other requests of its call, so the next call waits instead.
+            if seconds := self._rejections.reserve(CALLER.get().name, time.monotonic(), 0):
+                await asyncio.sleep(seconds)
+            responses = await answer_together(partial(answer, context), request.requests)
+            return to_message(ProposeManyResponse(responses), call.response_message)
+
+        return grpc.unary_unary_rpc_method_handler(
+            respond,
+            lambda raw: from_message(call.request_message.FromString(raw), ProposeManyRequest),
+            call.response_message.SerializeToString,
+        )
 
     def check_certificate_of(self, caller: Caller) -> None:
         """Raise `CertificateError` unless a caller's TLS certificate is valid for this cluster.
@@ -332,7 +370,7 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         hello = metadata_value(context.invocation_metadata(), HELLO_KEY)
         return replace(caller, voter_key=self._voter_keys.proven_key(caller.identity.name, caller.fingerprint, hello))
 
-    def _limit_abandoned_calls(self, method: str, context: Context) -> str:
+    def _limit_abandoned_calls(self, method: str, context: Context, count: int = 1) -> str:
         """Apply the rate limit on abandoned calls, and return the name of the caller's account.
 
         A call is abandoned if its caller cancels it before the node has answered. Every call counts as abandoned at
@@ -346,11 +384,11 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         name = caller.account
         if caller.is_local:  # The evictor closes only TCP connections.
             return name
-        if not self._abandoned.try_acquire(name, time.monotonic()):
+        if not self._abandoned.try_acquire(name, time.monotonic(), count):
             self.to_evict.add(context.peer())
             self.eviction_requested.set()
             raise asyncio.CancelledError
-        _on_call_done(context, lambda: self._abandoned.refund(name) if context.done() else None)
+        _on_call_done(context, lambda: self._abandoned.refund(name, count) if context.done() else None)
         return name
 
     def _enter(self, method: str, context: Context, *, stream: bool) -> Caller:

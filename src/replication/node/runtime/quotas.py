@@ -21,9 +21,10 @@ wait or are rejected without affecting other callers.
 | Log lines | `LOG_LINES_PER_SECOND` | Further lines are dropped (`counters`) |
 | Long computations | One per caller, in rotation | Further computations wait (`CallerUsage`) |
 | Policy time | Fair queuing by proposer | Further evaluations wait (`policy_queue`) |
+| Time of rules in the node | A share for each proposer | Further proposals go to a worker (`inline_votes`) |
 
-Permit requests have their own quotas: see `permit_quotas`. Additional limits apply to peers:
-see `core.inbox`, `rpc.peer_service` and `protocol.ordering.limits`.
+Each request of `ProposeMany` counts as a call. Permit requests have their own quotas: see `permit_quotas`.
+Additional limits apply to peers: see `core.inbox`, `rpc.peer_service` and `protocol.ordering.limits`.
 
 Responses have these maximum sizes:
 
@@ -31,6 +32,7 @@ Responses have these maximum sizes:
   single item is larger (at most 256 KiB).
 * A page of FetchBlocks: `ordering.limits.FETCH_BYTES`, unless a single block is larger.
 * GetProposal and all writes: 64 KiB of evidence, plus 1.5 KiB per vote and receipt.
+* ProposeMany: `rpc.shared_calls.MAX_RESPONSES_BYTES`.
 * GetCertificate: twice the size of GetProposal, plus a quorum's signatures for each epoch.
 * Watch: one audit entry per message.
 * All other calls: proportional to the number of voters, 80 KiB for 100 voters.
@@ -115,6 +117,9 @@ CALL_MS: Final = 0.25
 
 FREE_WRITE_STEP_MS: Final = 2.0
 """The CPU time per step of a write handler that is not charged to the caller, because writes are a node's main job."""
+
+FREE_SHARED_STEP_MS: Final = 0.5
+"""The same for each request of a shared call. It is less, because the steps of all these requests follow each other."""
 
 RECEIVE_SECONDS: Final = 10.0
 """The time limit for receiving one request."""

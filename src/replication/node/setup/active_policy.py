@@ -1,8 +1,8 @@
 """One version of a voter's policy: its settings, its worker processes, and the files from which it was loaded.
 
 A policy can be slow or run custom code, so it runs in worker processes, and the node evaluates only ordinary tool calls
-itself (*inline*). The node creates an `ActivePolicy` at its start, and `rpc.policy_reload` creates another for each
-reload. The object remembers the files as they were loaded, so that it can report the edits that are not active yet.
+and proposals itself (*inline*). The node creates an `ActivePolicy` at its start, and `rpc.policy_reload` creates
+another for each reload. The object remembers the files as loaded, so that it can report edits that are not active yet.
 
 In a local cluster, a node runs a copy of the files that the operator edits. Those originals are called the *source*.
 """
@@ -35,6 +35,7 @@ from replication.policy.engine import EncodedCall, PolicyErrorLog
 from replication.policy.errors import PolicyError
 from replication.policy.file.limits import compile_limits
 from replication.policy.file.loading import POLICY_FILES, is_voter_file
+from replication.policy.file.proposal_rules import ProposalRules
 from replication.policy.modules import MAX_SOURCE_BYTES
 from replication.policy.result import Evaluation
 from replication.policy.settings import COPY_DIRECTORY
@@ -59,6 +60,7 @@ class ActivePolicy:
         proposal_worker: The worker for proposals, or None if no program decides.
         permit_workers: The workers for permit requests.
         policy_set: The policy files, or None for a manual policy.
+        rules: The rules about proposals once the policy has started, or None if it has none or a voter function.
         errors: The log of the errors of this version.
 
     Raises:
@@ -87,6 +89,7 @@ class ActivePolicy:
         self._index_bytes = memory.index_bytes
         self._loading: asyncio.Future[None] | None = None
         self._inline: FilePolicy | None = None
+        self.rules: ProposalRules | None = None
         self.errors = PolicyErrorLog("" if self.proposal_worker is None else self.proposal_worker.name)
         self._node_dir = node_dir
         self._info = PolicyInfo(settings.kind)
@@ -100,17 +103,15 @@ class ActivePolicy:
         return digests({source.name_of(file): _as_digested(file, content) for file, content in source.declared.items()})
 
     async def start(self) -> None:
-        """Load the policy in as few workers as its validation needs. The other workers start on demand.
-
-        A policy without rules about proposals starts its workers for permits, so that no request waits for them.
+        """Load the policy in the workers for permits. Rules about proposals get a worker once a proposal needs one.
 
         Raises:
             PolicyError: The policy cannot be loaded.
         """
-        if self.proposal_worker is not None and self.evaluates_proposals and not self.has_function:
-            await self.proposal_worker.start()
-        else:
-            await self.warm_up()
+        for worker in self.permit_workers:
+            await worker.start()
+        if self.policy_set is not None and self.policy_set.proposal_file is not None and not self.has_function:
+            self.rules = ProposalRules(self.policy_set.proposal_file)
         # Voters may differ in their voter function, so they also report a digest of everything else. It must be taken
         # now, before the function's modules are imported.
         shared_digest = self._digest()
@@ -132,11 +133,6 @@ class ActivePolicy:
         """Return whether the policy file that applies to an agent is in shadow mode."""
         file = None if self.policy_set is None else self.policy_set.select(fixed_name)
         return file is not None and file.content.is_shadow
-
-    async def warm_up(self) -> None:
-        """Prepare for permit requests, so that the policy can take over from another without a delay."""
-        for worker in self.permit_workers:
-            await worker.start()
 
     def evaluate_inline(self, call: EncodedCall, is_late: Callable[[], bool], fraction: float) -> Evaluation | None:
         """Evaluate an ordinary tool call in the node's own process, or return None if the call needs a worker.

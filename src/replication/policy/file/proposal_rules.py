@@ -10,7 +10,10 @@ import re
 from dataclasses import replace
 from typing import Final
 
+from msgspec import json
+
 from replication.policy.cel import PROPOSAL_VARIABLES, Expression, ExpressionError, bind, short_text
+from replication.policy.checks.budget import INLINE_INPUT_BYTES, INLINE_RULE_CHARACTERS
 from replication.policy.engine import ProposalInput
 from replication.policy.file.loading import LoadedFile
 from replication.policy.file.proposal_names import condition_problems
@@ -18,6 +21,8 @@ from replication.policy.result import Answer, Diagnostic, Evaluation
 from replication.protocol.schema.free_text import mask_reason
 
 NO_MATCH: Final = Evaluation(Answer.NONE, "no rule matched")
+
+_INPUT: Final = json.Decoder(ProposalInput)
 
 _CAUSES: Final = {
     r"an operation is not defined for values of these types|Unsupported operation: \w+ \S \w+": (
@@ -60,6 +65,14 @@ class ProposalRules:
             for problem in condition_problems(rule.when):
                 raise file.error(keys, problem)
         self._variables = {name for _, when in self.conditions for name in when.variables}
+        length = sum(len(when.source) for _, when in self.conditions)
+        self._is_cheap = length <= INLINE_RULE_CHARACTERS and all(when.is_linear for _, when in self.conditions)
+
+    def evaluate_inline(self, proposal: ProposalInput) -> Evaluation | None:
+        """Evaluate a proposal whose evidence is still JSON, or return None if that could keep a node's process busy."""
+        if not self._is_cheap or len(encoded := json.encode(proposal)) > INLINE_INPUT_BYTES:
+            return None
+        return self.evaluate(_INPUT.decode(encoded))
 
     def evaluate(self, proposal: ProposalInput) -> Evaluation:
         """Return the vote of the first matching rule."""
