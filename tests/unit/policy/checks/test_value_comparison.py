@@ -50,6 +50,7 @@ TEXTS: dict[str, tuple[str, list[object], list[object]]] = {
         ["http://docs.example.com/A?to=m@evil.example", "https://docs.example.com/a?to=m@evil.example",
          "https://docs.example.com/A", "docs.example.com", "m@evil.example"],
     ),
+    "rare letter in a URL": ("See https://a.example/x\u0261.", ["https://a.example/x\u0261"], ["https://a.example/x"]),
     "host": (
         "Visit example.com, then open reports.zip.",
         ["https://example.com/", "http://Example.com", "reports.zip"],

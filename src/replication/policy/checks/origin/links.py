@@ -22,7 +22,8 @@ _DOMAINS: Final = (
 """The endings that mark a host name without a scheme or a path. Common file extensions are left out."""
 
 _LABELS: Final = r"(?:[a-z0-9_-]{1,63}+\.){1,16}"
-_CHARACTER: Final = rf"""[^\s<>"`()\[\].,;:!?'*\u2018-\u201f\u00ab\u00bb{UNSPACED}\uff00-\uffef]"""
+_CHARACTER: Final = rf"""(?-i:[^\s<>"`()\[\].,;:!?'*\u2018-\u201f\u00ab\u00bb{UNSPACED}\uff00-\uffef])"""
+"""A character of a link. Ignoring case would also exclude the letters whose other case is in `UNSPACED`."""
 _REST: Final = atomic_repeat(rf"[.,;:!?'*]*+(?:{_CHARACTER}+|\([\w-]*+\)|\[[\w:.]*+\])")
 """The rest of a link, without the punctuation of the sentence around it."""
 
