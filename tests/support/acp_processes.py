@@ -19,7 +19,7 @@ from contextlib import suppress
 from functools import cache
 from importlib import import_module
 from pathlib import Path
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 from tempfile import TemporaryFile
 from typing import IO, Any, NoReturn
 
@@ -115,11 +115,13 @@ def start(*arguments: str, log: Path) -> Any:
 
 
 def _serve(requests: socket.socket) -> None:
-    packages = "cli node node.rpc api.client admin enforcer.gate admin.executor ui.text ui.console"
+    packages = "cli node api.client admin enforcer policy.file ui.text ui.console"
     for package in packages.split():
-        for module in iter_modules(import_module(f"replication.{package}").__path__, f"replication.{package}."):
+        for module in walk_packages(import_module(f"replication.{package}").__path__, f"replication.{package}."):
             if not module.name.endswith("__main__"):
                 import_module(module.name)  # The commands would otherwise import these lazily.
+    for library in "pydantic.type_adapter", "pydantic.types", "rich.console", "rich.table":  # typer uses pydantic.
+        import_module(library)
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:

@@ -96,9 +96,8 @@ class Cluster:
 
     def wait_until_ready(self) -> ClusterOverview:
         """Wait until all voters are connected to each other."""
-        return asyncio.run(
-            wait_until_ready(ClientConfig.from_directory(self.directory), self.local.require_alive, WAIT_SECONDS)
-        )
+        config = ClientConfig.from_directory(self.directory)
+        return asyncio.run(wait_until_ready(config, self.local.require_alive, WAIT_SECONDS, self.local.is_early))
 
     def start_node(self, node: str) -> None:
         """Start a node that is new or has exited."""

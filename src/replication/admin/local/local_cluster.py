@@ -149,6 +149,14 @@ class LocalCluster(contextlib.AbstractContextManager["LocalCluster"]):
                 self.children[node_dir] = spawn_node(node_dir, is_attached=self.is_attached)
         return started
 
+    def is_early(self) -> bool:
+        """Return whether `start` has started every node, and none of them listens on its local socket yet."""
+        from replication._util.listener import is_listening  # The commands that only find a node need no listener.
+
+        sockets = [NodeDirectory(node_dir.resolve()).socket for node_dir in self.node_dirs if not is_gate(node_dir)]
+        has_started_all = bool(sockets) and self.children.keys() >= set(self.node_dirs)
+        return has_started_all and not any(is_listening(f"{UNIX}{socket}") for socket in sockets)
+
     def pids(self) -> dict[Path, int]:
         """Return the PIDs of the running child processes, by node directory."""
         return {node_dir: child.pid for node_dir, child in self.children.items() if child.poll() is None}

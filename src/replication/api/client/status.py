@@ -181,7 +181,10 @@ def _state_of(voter: VoterState, reports: Mapping[str, ClusterStatus], voter_cou
 
 
 async def wait_until_ready(
-    config: ClientConfig, require_alive: Callable[[], None] | None = None, seconds: float = START_SECONDS
+    config: ClientConfig,
+    require_alive: Callable[[], None] | None = None,
+    seconds: float = START_SECONDS,
+    is_early: Callable[[], bool] = lambda: False,
 ) -> ClusterOverview:
     """Wait until every node responds, reaches all its peers and signs.
 
@@ -191,6 +194,8 @@ async def wait_until_ready(
         config: The connection settings.
         require_alive: A function that is called while waiting, and that raises to abort the wait.
         seconds: The time limit.
+        is_early: A function that returns True while no node can respond yet. Calls would take CPU time from the nodes
+            that are starting, and lengthen the pauses between attempts to connect.
 
     Raises:
         OperatorError: The cluster is not ready in time. The message names the problem.
@@ -198,7 +203,7 @@ async def wait_until_ready(
     signing_deadline = math.inf
     overview = None
     async with AsyncClient(config) as client:
-        async for overview in _poll_overviews(client, seconds):
+        async for overview in _poll_overviews(client, seconds, is_early):
             if require_alive is not None:
                 require_alive()
             if overview is not None and overview.all_connected:
@@ -223,10 +228,12 @@ async def wait_until_settled(client: AsyncClient, seconds: float, answering: int
     return None
 
 
-async def _poll_overviews(client: AsyncClient, seconds: float) -> AsyncIterator[ClusterOverview | None]:
+async def _poll_overviews(
+    client: AsyncClient, seconds: float, is_early: Callable[[], bool] = lambda: False
+) -> AsyncIterator[ClusterOverview | None]:
     """Yield an overview of the cluster repeatedly for `seconds`, or None whenever no node responds."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
-        statuses = await client.survey(timeout_seconds=1.0)
+        statuses = {} if is_early() else await client.survey(timeout_seconds=1.0)
         yield merge(statuses) if statuses else None
         await asyncio.sleep(_POLL_SECONDS)

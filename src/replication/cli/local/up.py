@@ -165,7 +165,9 @@ def prepare_cluster(
 
 async def wait_for_cluster(directory: Path, cluster: LocalCluster, seconds: float) -> ClusterStatus:
     """Wait until the nodes are ready and the sidecar can serve agents, and return the cluster's status."""
-    survey = await wait_until_ready(ClientConfig.from_directory(directory), cluster.require_alive, seconds)
+    survey = await wait_until_ready(
+        ClientConfig.from_directory(directory), cluster.require_alive, seconds, cluster.is_early
+    )
     await _wait_for_gate(directory, cluster, seconds)
     await _wait_for_socket(directory, cluster, seconds)
     return survey.status

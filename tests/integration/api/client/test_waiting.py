@@ -29,6 +29,17 @@ def test_wait_until_ready_waits_for_node_to_start_signing(fake: FakeCluster) -> 
     assert [node for method, node in fake.calls if method == "GetStatus"].count("node-3") == 4
 
 
+def test_wait_until_ready_calls_no_node_while_it_is_early(fake: FakeCluster) -> None:
+    calls_so_far = []
+
+    def is_early() -> bool:
+        calls_so_far.append(len(fake.calls))
+        return len(calls_so_far) < 3
+
+    assert asyncio.run(wait_until_ready(ClientConfig.from_directory(fake.directory), is_early=is_early)).all_connected
+    assert calls_so_far == [0, 0, 0]
+
+
 def test_wait_until_ready_stops_waiting_for_node_that_never_signs(
     fake: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
