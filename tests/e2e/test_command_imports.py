@@ -53,3 +53,20 @@ def test_daily_commands_import_only_what_they_use_and_collect_garbage_again(
         assert [name for name in unused if name in modules] == [], command
         own = [name for name in modules if name.startswith(("replication", "agent_consensus"))]
         assert sum(count_statements(getsource(import_module(name))) for name in own) <= max_statements, command
+
+
+@pytest.mark.parametrize(
+    ("modules", "unused"),
+    [
+        ("cli.operations.node_process", ("replication.node.core", "replication.node.storage.store", "sqlite3")),
+        (
+            "cli.operations.node_process node.server",
+            ("replication.admin.hosts.backups", "replication.admin.enrollment"),
+        ),
+        ("cli.local.dev", ("replication.node.runtime.driver", "starlette", "uvicorn")),
+    ],
+)
+def test_starting_cluster_imports_no_slow_module_before_it_is_needed(modules: str, unused: tuple[str, ...]) -> None:
+    imports = ", ".join(f"replication.{name}" for name in modules.split())
+    loaded = subprocess.check_output([sys.executable, "-c", f"import sys, {imports}; print(*sys.modules)"], text=True)
+    assert set(loaded.split()) & {*unused, "replication.policy.checks.origin.check", "yaml"} == set()

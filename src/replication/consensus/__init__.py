@@ -51,6 +51,10 @@ May import: none of the other eight packages.
 
 from __future__ import annotations
 
+from functools import partial
+from typing import TYPE_CHECKING
+
+from replication._util.lazy import import_name
 from replication.consensus.config import ConsensusConfig
 from replication.consensus.model import (
     AuditEntry,
@@ -62,7 +66,11 @@ from replication.consensus.model import (
     Vote,
     VoteValue,
 )
-from replication.consensus.protocol import ConsensusProtocol
+
+if TYPE_CHECKING:
+    from replication.consensus.protocol import ConsensusProtocol
+else:  # Every command and policy worker imports this package, and none of them runs a session.
+    __getattr__ = partial(import_name, __name__, {"ConsensusProtocol": ".protocol"})
 
 __all__ = [
     "AuditEntry",
@@ -76,3 +84,7 @@ __all__ = [
     "Vote",
     "VoteValue",
 ]
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
