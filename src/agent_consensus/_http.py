@@ -342,21 +342,20 @@ def _reuse(address: _Address | None) -> socket.socket | None:
         except IndexError:
             return None
         is_own = (idle.address, idle.process) == (address, os.getpid())
-        # An error means that the connection was reset, or that the program has closed all of its descriptors.
-        with suppress(OSError), ExitStack() as unless_usable:
-            connection = unless_usable.enter_context(socket.socket(fileno=idle.descriptor))
+        with suppress(OSError):  # The program has closed all of its descriptors.
+            connection = socket.socket(fileno=idle.descriptor)
             if is_own and time.monotonic() < idle.since + IDLE_SECONDS and _is_quiet(connection):
-                unless_usable.pop_all()
                 return connection
+            connection.close()
 
 
 def _is_quiet(connection: socket.socket) -> bool:
     """Return whether the sidecar has neither closed a connection nor sent anything."""
-    connection.setblocking(False)
     try:
+        connection.setblocking(False)
         connection.recv(1)
-    except BlockingIOError:
-        return True
+    except OSError as error:  # Any other error means that the connection was reset.
+        return isinstance(error, BlockingIOError)
     return False
 
 

@@ -16,7 +16,9 @@ class ProcessLock:
         self._locks: dict[int, threading.Lock] = {}
 
     def __enter__(self) -> None:
-        self._locks.setdefault(os.getpid(), threading.Lock()).acquire()
+        lock = self._locks.setdefault(os.getpid(), threading.Lock())
+        lock.acquire()
+        self._held = lock  # Asking for the process ID again would be a system call.
 
     def __exit__(self, *_: object) -> None:
-        self._locks[os.getpid()].release()
+        self._held.release()

@@ -28,7 +28,8 @@ def cpu_ms(call: CostlyCall) -> float:
         transcript = record(transcript, entries)
         policy.evaluate_inline(encoded_call("read_ticket", {"path": "/a"}, transcript))
     encoded = encoded_call(call.tool, call.arguments or {}, record(transcript, call.entries))
-    policy.evaluate_inline(encoded, Stopwatch().is_late)
+    stopwatch = Stopwatch()
+    policy.evaluate_inline(encoded, stopwatch.is_late)
     return stopwatch.cpu_ms()
 
 

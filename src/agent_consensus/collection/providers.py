@@ -31,6 +31,7 @@ from agent_consensus.formats.transcripts import OVERSIZE, EntryKind, Transcript,
 Messages = Sequence[Any] | Mapping[str, Any]
 """A list of messages, or the arguments of a request to the model, which contain such a list."""
 
+_MAPPINGS: Final = (dict, Mapping)  # The check for the abstract class is slow.
 _MESSAGE_KEYS: Final = ("messages", "input", "contents")
 _PROMPT_KEYS: Final = ("system", "instructions", "system_instruction", "systemInstruction")
 _SERVER_KEYS: Final = (
@@ -95,8 +96,9 @@ def unpack(messages: object, tools: object = ()) -> tuple[list[Any], list[Any]]:
 
 def read_messages(messages: Sequence[object], start: int = 0) -> Iterator[list[TranscriptEntry]]:
     """Yield the entries of each message from the position `start` on."""
-    # Go back to the model's last message before `start`, because it decides whether results are awaited.
-    last_response = next((index for index in reversed(range(start)) if _is_from_model(messages[index])), 0)
+    # Go back to the model's last message up to `start`, because it decides whether results are awaited.
+    earlier = reversed(range(min(start + 1, len(messages)))) if start else ()
+    last_response = next((index for index in earlier if _is_from_model(messages[index])), 0)
     awaits_results = False
     for position, message in enumerate(messages[last_response:], last_response):
         entries = _or_gap(_message_entries, message)
@@ -212,7 +214,7 @@ def _is_from_model(message: object) -> bool:
 
 def _field(item: object, *names: str) -> Any:
     """Return the first of the named keys or attributes that has a true value, or None."""
-    values = (item.get(name) if isinstance(item, dict | Mapping) else getattr(item, name, None) for name in names)
+    values = map(item.get, names) if isinstance(item, _MAPPINGS) else (getattr(item, name, None) for name in names)
     return next(filter(None, values), None)
 
 
@@ -220,6 +222,6 @@ def without_models(value: Any) -> Any:
     """Replace the SDKs' objects, which are Pydantic models, with dictionaries at every depth."""
     if isinstance(value, list | tuple):
         return [without_models(item) for item in value]
-    if isinstance(value, dict | Mapping):
+    if isinstance(value, _MAPPINGS):
         return {key: item if isinstance(item, str) else without_models(item) for key, item in value.items()}
     return value.model_dump(exclude_none=True) if hasattr(value, "model_dump") else value

@@ -141,15 +141,18 @@ class Transcript:
 
     def longest_prefix(self, is_known: Callable[[str], bool]) -> Transcript:
         """Return the longest beginning whose head satisfies `is_known`, or else the empty transcript."""
-        return next(prefix for prefix in self.prefixes() if prefix.parent is None or is_known(prefix.head))
+        prefix = self
+        while prefix.parent is not None and not is_known(prefix.head):
+            prefix = prefix.parent
+        return prefix
 
     def since(self, length: int) -> list[TranscriptEntry]:
         """Return the entries after the first `length`, oldest first."""
         entries = []
-        for prefix in self.prefixes():
-            if prefix.last is None or len(prefix) <= length:
-                break
+        prefix: Transcript | None = self
+        while prefix is not None and prefix.last is not None and prefix._length > length:
             entries.append(prefix.last)
+            prefix = prefix.parent
         return entries[::-1]
 
     def __iter__(self) -> Iterator[TranscriptEntry]:

@@ -119,7 +119,7 @@ class _Parser(h11.Connection):
                 raise h11.RemoteProtocolError("the request has too many headers")
         event = super().next_event()
         # To h11, a successful answer to CONNECT opens a tunnel. It would reject the body, and uvicorn would log that.
-        if isinstance(event, h11.Request) and event.method == b"CONNECT":
+        if type(event) is h11.Request and event.method == b"CONNECT":
             raise h11.RemoteProtocolError("this server is not a proxy")
         return event
 
@@ -129,8 +129,9 @@ class _Parser(h11.Connection):
         The head of a response is held back and returned in front of the next event, which is usually the body, because
         two writes would wake the client twice.
         """
-        data, self._held_head = self._held_head + (super().send(event) or b""), b""
-        if isinstance(event, h11.Response):  # Keep these bytes for the next call, and write nothing now.
+        is_empty = type(event) is h11.Data and not event.data  # Uvicorn sends one with the end of each body.
+        data, self._held_head = self._held_head + (b"" if is_empty else super().send(event) or b""), b""
+        if type(event) is h11.Response:  # Keep these bytes for the next call, and write nothing now.
             data, self._held_head = b"", data
         return data
 

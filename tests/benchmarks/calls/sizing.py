@@ -172,7 +172,7 @@ def cached_bytes(results: int) -> int:
     call = Conversation("agent", "cached", results * RESULT_BYTES // 1000).next_call()
     transcript = TranscriptBuilder().from_request(call.conversation, call.messages or [], TOOLS)
     cache = TranscriptCache()
-    cache.extend(call.agent, Transcript(), transcript.since(0), now=0)
+    cache.keep(call.agent, transcript, now=0)
     return cache.used_bytes
 
 

@@ -52,12 +52,16 @@ def test_memory_sizes_of_2048_mib_fit_5000_sidecars_with_a_conversation_each() -
     assert LOW_WATERMARK * sizes.connections > 5000
     pool = TranscriptPool(sizes.transcript_bytes // 100)
     entries = [TranscriptEntry(EntryKind.RESULT, "x" * 1000)] * 20
-    heads = [pool.cache_of(f"host-{number}").extend("agent", Transcript(), entries, 0).head for number in range(50)]
+    heads = [
+        pool.cache_of(f"host-{number}").keep("agent", Transcript().extend(entries), 0).head for number in range(50)
+    ]
     assert all(pool.cache_of(f"host-{number}").get("agent", head, 0) for number, head in enumerate(heads))
 
 
 def store(pool: TranscriptPool, enforcer: str, account: str, size: int, now: float = 0) -> Transcript:
-    return pool.cache_of(enforcer).extend(account, Transcript(), [TranscriptEntry(EntryKind.RESULT, "x" * size)], now)
+    return pool.cache_of(enforcer).keep(
+        account, Transcript().extend([TranscriptEntry(EntryKind.RESULT, "x" * size)]), now
+    )
 
 
 def test_transcript_pool_when_full_evicts_from_the_largest_enforcer_and_forgets_idle_ones() -> None:

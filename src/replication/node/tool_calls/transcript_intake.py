@@ -120,7 +120,7 @@ class TranscriptIntake(Generic[Key]):
         if upload is None or upload.request != part.request:
             return None  # An earlier part ended the upload.
         try:
-            self._append(upload, part.account, part.entries, now)
+            self._append(upload, part, now)
         except (TranscriptQuotaError, MsgspecError, UnicodeError):
             return self.abandon(part.account)
         return self.abandon(part.account) if part.is_last else None
@@ -153,22 +153,24 @@ class TranscriptIntake(Generic[Key]):
             # Defer `settle`, because the cache calls this method while it adds another enforcement point's upload.
             asyncio.get_running_loop().call_soon(self.settle, upload.request, self.abandon(account))
 
-    def _append(self, upload: _PartialTranscript, account: str, data: bytes, now: float) -> None:
+    def _append(self, upload: _PartialTranscript, part: TranscriptPart, now: float) -> None:
+        """Cache the entries that a part completes, and charge the account for what must wait for the next part."""
+        account, data = part.account, part.entries
         if upload.transcript.weight + len(upload.pending) + len(data) > MAX_TRANSCRIPT_BYTES:
             raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
-        size = len(data) + (0 if upload.reserved_bytes else _UPLOAD_OVERHEAD_BYTES)
-        self._cache.reserve(account, size, now)
-        upload.reserved_bytes += size
         lines, newline, rest = data.rpartition(b"\n")
-        if not newline:
-            upload.pending += rest
-            return
-        upload.pending += lines
-        parsed_bytes = len(upload.pending) + 1
-        upload.transcript = self._cache.extend(account, upload.transcript, _decode_entries(upload.pending), now)
-        upload.pending = bytearray(rest)
-        upload.reserved_bytes -= parsed_bytes
-        self._cache.release(account, parsed_bytes)
+        if newline:
+            upload.pending += lines
+            longer = upload.transcript.extend(_decode_entries(upload.pending))
+            upload.transcript = self._cache.keep(account, longer, now)
+            upload.pending = bytearray()
+        upload.pending += rest
+        growth = 0 if part.is_last else _UPLOAD_OVERHEAD_BYTES + len(upload.pending) - upload.reserved_bytes
+        if growth > 0:
+            self._cache.reserve(account, growth, now)
+        elif growth < 0:
+            self._cache.release(account, -growth)
+        upload.reserved_bytes += growth
 
     def _finish(self, digest: str) -> None:
         wait = self._waits.pop(digest)

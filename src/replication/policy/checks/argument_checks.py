@@ -11,9 +11,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from replication._util.patterns import atomic_repeat
 from replication.policy.checks.budget import Budget
@@ -95,8 +95,7 @@ _SQL_PHRASE: Final = re.compile(
 )
 
 
-@dataclass(frozen=True, slots=True)
-class _TextArgument:
+class _TextArgument(NamedTuple):
     """A string or a list of strings at any depth of a call's arguments.
 
     Attributes:
@@ -121,7 +120,7 @@ class _TextArgument:
     @property
     def directory(self) -> str:
         """The working directory that another argument sets, or an empty string."""
-        values = (self.siblings.get(name) for name in _DIRECTORY_NAMES if name != self.name)
+        values = [self.siblings[name] for name in _DIRECTORY_NAMES if name in self.siblings and name != self.name]
         return next((value for value in values if isinstance(value, str)), "")
 
 
@@ -173,7 +172,7 @@ class _Inspection:
         budget: Budget,
     ) -> None:
         self._tool = _words(tool)
-        self._names_command = partial(_names_command, tool=tool, is_reading=is_reading)
+        self._names_command = partial(_names_command, tool[-_MAX_NAME_LENGTH:], is_reading)
         self._arguments = arguments
         self._is_reading = is_reading
         self._declared_sql = declared_sql
@@ -264,24 +263,33 @@ def split_words(name: str) -> tuple[str, ...]:
 
 def _words(name: str) -> frozenset[str]:
     """Return the lowercase words of an identifier in any naming style."""
-    return frozenset(split_words(name[-_MAX_NAME_LENGTH:]))
+    return _word_set(name[-_MAX_NAME_LENGTH:])
+
+
+@lru_cache(maxsize=1024)
+def _word_set(short_name: str) -> frozenset[str]:
+    return frozenset(split_words(short_name))
 
 
 def _last_word(name: str) -> str:
     """Return the word that says what an identifier names: `command_id` is an ID, and `run_shell` runs a shell."""
-    return "".join(split_words(name[-_MAX_NAME_LENGTH:])[-1:])
+    return "".join(split_words(name)[-1:])
 
 
 def _is_text(value: object) -> bool:
     return isinstance(value, str) or (isinstance(value, list | tuple) and all(isinstance(item, str) for item in value))
 
 
-def _names_command(key: str, tool: str, is_reading: bool) -> bool:
-    """Return whether the name of an argument, or that of its tool, marks the value as a command."""
+@lru_cache(maxsize=1024)
+def _names_command(tool: str, is_reading: bool, key: str) -> bool:
+    """Return whether the name of an argument, or that of its tool, marks the value as a command.
+
+    Both names must be cut to `_MAX_NAME_LENGTH`.
+    """
     words = _words(key)
     if _last_word(key) in _DESCRIBING_NAMES:
         return False
-    if not words.isdisjoint(_COMMAND_NAMES) or _WHOLE_COMMAND_NAME.fullmatch(key[-_MAX_NAME_LENGTH:].lower()):
+    if not words.isdisjoint(_COMMAND_NAMES) or _WHOLE_COMMAND_NAME.fullmatch(key.lower()):
         return True
     tool_words = _words(tool)
     is_input = not words.isdisjoint(_INPUT_NAMES) and not tool_words.isdisjoint(_RUNNING_TOOLS)
@@ -305,7 +313,7 @@ def _arguments(arguments: Mapping[str, Any], names_command: Callable[[str], bool
                 yield _TextArgument(root, name, value, siblings, is_command)
         elif isinstance(value, dict):
             for key, member in zip(map(str, value), value.values(), strict=True):
-                pending.append((root or key, key, member, value, is_command or names_command(key)))
+                pending.append((root or key, key, member, value, is_command or names_command(key[-_MAX_NAME_LENGTH:])))
                 if "/" in key or key.startswith(".") or is_rooted(key):
                     pending.append((root or key, "path", key, {}, is_command))
         elif isinstance(value, list | tuple):

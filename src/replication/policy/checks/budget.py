@@ -26,6 +26,12 @@ INLINE_STEPS: Final = 1000
 STEP_CHARACTERS: Final = 32
 """The amount of text that counts as one step."""
 
+INLINE_INPUT_BYTES: Final = 4096
+"""The size of a proposal, or of a call's arguments, context and request, above which it needs a worker."""
+
+INLINE_RULE_CHARACTERS: Final = 4096
+"""The total length of the conditions for a tool, or for proposals, above which they need a worker."""
+
 
 class TooComplexError(Exception):
     """The arguments are too large or too deeply nested to check."""
@@ -79,7 +85,8 @@ class Budget:
             NeedsWorkerError: The call has exceeded the inline budget.
         """
         steps += len(text) // STEP_CHARACTERS
-        self.charge_inline(steps)
+        if steps and self.inline is not None:
+            self.inline.charge(steps)
         self._steps += steps
         if self._steps > self._max_steps:
             raise TooComplexError

@@ -73,7 +73,7 @@ class Labels:
     def with_exact_known(self) -> Labels:
         """Return the labels without the patterns and ranges of `known`."""
         exact = tuple((name, known) for name, known in self.known if isinstance(known, str) and "*" not in known)
-        return replace(self, known=exact)
+        return self if exact == self.known else replace(self, known=exact)
 
     def ranges_of(self, path: Path) -> list[NumberRange]:
         """Return the ranges that bound the value at a path of the arguments."""

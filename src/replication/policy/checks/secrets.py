@@ -87,9 +87,9 @@ def check_secrets(
     for text in joined.values():
         budget.charge(text)
     found = [(name, secret) for name, text in joined.items() for secret in find_secrets(text)]
-    secrets = {(name, secret.value): secret for name, secret in found}
-    if not secrets:
+    if not found:
         return
+    secrets = {(name, secret.value): secret for name, secret in found}
     budget.charge(steps=len(secrets))
     for name, parts in texts.items():
         for masked in filter(hides_address, mask_tokens(parts, plain_mask)):
@@ -114,6 +114,8 @@ def check_secrets(
 
 def with_request(arguments: Mapping[str, Any], request: Mapping[str, Any]) -> Mapping[str, Any]:
     """Add what a gateway or an MCP client reports to the arguments, if it has a secret of its own, as a path can."""
+    if not request:
+        return arguments
     reported = {secret.value for text in texts_of(request) for secret in find_secrets(text)}
     if reported and reported - {secret.value for text in texts_of(arguments) for secret in find_secrets(text)}:
         return {**arguments, "request": [arguments.get("request"), request]}

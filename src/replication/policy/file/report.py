@@ -63,18 +63,23 @@ class Report:
 
     def run(self, name: str, check: Callable[[], Iterable[Finding]]) -> None:
         """Add the findings of a check, including those that it yields before it fails."""
-        with self.catching(name):
+        try:  # `catching` would take longer than most checks.
             self.findings.extend(check())
+        except BaseException as error:
+            self._catch(name, error)
 
     @contextmanager
     def catching(self, name: str) -> Iterator[None]:
         """Record an exception inside a `with` statement as the failure of a check."""
         try:
             yield
-        except (KeyboardInterrupt, CancelledError, NeedsWorkerError):
-            raise
-        except BaseException as error:  # including SystemExit, and panics of native parsers
-            self.add_failure(name, error)
+        except BaseException as error:
+            self._catch(name, error)
+
+    def _catch(self, name: str, error: BaseException) -> None:
+        if isinstance(error, KeyboardInterrupt | CancelledError | NeedsWorkerError):
+            raise error
+        self.add_failure(name, error)  # This includes SystemExit, and panics of native parsers.
 
     def include(self, other: Report) -> None:
         """Add what `run` has recorded in another report."""
@@ -99,7 +104,7 @@ class Report:
     @property
     def answer(self) -> Answer:
         """The strictest result. A denial comes first, so that an attacker cannot erase one by breaking a check."""
-        if any(finding.deny for finding in self.findings):
+        if self.findings and any(finding.deny for finding in self.findings):
             return Answer.DENY
         if self.invalid:
             return Answer.INVALID

@@ -87,7 +87,8 @@ def mask_fields(fields: Sequence[bytes], salt: str) -> tuple[list[bytes], list[s
     Raises:
         CanonicalJSONError: A field is not canonical JSON.
     """
-    if not any(_may_change(raw, salt) for raw in fields):
+    # Most calls have an empty context and an empty request.
+    if not any(_may_change(raw, salt) for raw in fields if raw != b"{}"):
         return list(fields), []
     found: list[str] = []
     tag_of = _tagger(salt)
@@ -102,8 +103,6 @@ def mask_fields(fields: Sequence[bytes], salt: str) -> tuple[list[bytes], list[s
 
 def _may_change(raw: bytes, salt: str) -> bool:
     """Return whether masking could change JSON. One pattern for all markers can take 100 times as long as parsing."""
-    if raw == b"{}":  # Most calls have an empty context and an empty request.
-        return False
     if salt and may_have_credentials(raw):
         return True
     return any(marker in raw for end, markers in _MARKERS_BY_END.items() if end in raw for marker in markers)

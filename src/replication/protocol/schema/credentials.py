@@ -256,7 +256,7 @@ def find_credentials(text: str, position: str = "", before: str = "") -> list[Se
     if len(encoded) > _SHORT_BYTES or may_have_credentials(encoded):
         searched = (item for item in _search(whole, encoded.lower()) if item.start >= len(before))
         found += (Secret(item.kind, item.value, item.start - len(before)) for item in searched)
-    return merged(text, found)
+    return found and merged(text, found)
 
 
 def merged(text: str, candidates: Iterable[Secret]) -> list[Secret]:

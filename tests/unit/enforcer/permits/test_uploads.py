@@ -17,7 +17,7 @@ from replication.enforcer.permits.uploads import MAX_PARTS_BYTES, Uploads
 from replication.errors import ResponseError
 from replication.node.tool_calls.transcript_intake import TranscriptIntake, UploadEnding
 from replication.protocol.schema.tool_calls import transcript_cache
-from replication.protocol.schema.tool_calls.permits import MAX_BATCH_BYTES, PermitRequest
+from replication.protocol.schema.tool_calls.permits import MAX_BATCH_BYTES, PermitRequest, read_envelope
 from replication.protocol.schema.tool_calls.transcript_cache import TranscriptCache
 from replication.v1.permit_pb2 import RequestPermitsRequest, RequestPermitsResponse, TranscriptPart
 
@@ -148,3 +148,26 @@ def test_intake_with_endless_entry_charges_it_and_stops_at_the_quota(monkeypatch
     intake.receive(TranscriptPart(base=EMPTY_HEAD, **part))
     intake.close()
     assert cache.used_bytes == 0
+
+
+def test_stream_with_more_uploads_than_fit_a_message_sends_each_request_with_its_own(uploads: Uploads) -> None:
+    transcripts = [transcript_of(f"{number}" * (MAX_PARTS_BYTES // 3)) for number in range(10)]
+    messages = []
+
+    async def send() -> None:
+        stream = _VoterStream(Mock(), Mock(), Mock(), Mock(), uploads)
+        stream.task.cancel()
+        for number, transcript in enumerate(transcripts):
+            stream.send(request_for("0" * 64, 0, agent=f"agent-{number}", transcript=transcript.head), transcript)
+
+        async def write(raw: bytes) -> None:
+            messages.append(RequestPermitsRequest.FromString(raw))
+            if not stream.outbox and not uploads.has_parts:
+                raise asyncio.InvalidStateError  # The call has ended.
+
+        await stream._write(Mock(write=write))
+
+    asyncio.run(send())
+    requested = [[read_envelope(line).digest for line in message.requests] for message in messages]
+    assert requested == [[part.request for part in message.transcripts if part.base] for message in messages]
+    assert sum(map(len, requested)) == len(transcripts) > len(requested[0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 from typing import Any
 
@@ -11,7 +12,9 @@ from hypothesis import strategies as st
 from tests.support.policy.conversations import Entries, inspect, labeling, ran, transcript_of
 
 from agent_consensus.formats.transcripts import EntryKind, TranscriptEntry
-from replication.policy.checks.budget import TooComplexError
+from replication.policy.checks.budget import Budget, TooComplexError
+from replication.policy.checks.labels import Labels
+from replication.policy.checks.origin.declarations import chosen_values
 from replication.policy.evaluation.traces import ReplayedCall
 from replication.policy.evaluation.unmatched import unmatched_paths
 
@@ -101,3 +104,13 @@ def test_unmatched_paths_are_those_that_no_declaration_call_or_result_has() -> N
     transcript = transcript_of(declaration(SCHEMA) + ran("find", {"rows": [{"id": 7}]}))
     warnings = unmatched_paths(labeling(policy), [ReplayedCall("a", "update", {"notes": {"a": "b"}}, transcript)])
     assert [warning.split('"')[1] for warning in warnings] == ["loose.title", "typo", "id"]
+
+
+def test_listing_the_values_of_a_call_leaves_no_cycle_for_the_garbage_collector() -> None:
+    gc.disable()
+    try:
+        gc.collect(0)
+        assert len(list(chosen_values({"to": ["ana", "bo"], "id": 1}, None, Labels(), Budget()))) == 3
+        assert gc.collect(0) == 0
+    finally:
+        gc.enable()

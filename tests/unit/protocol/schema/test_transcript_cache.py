@@ -24,7 +24,7 @@ def cache(monkeypatch: pytest.MonkeyPatch) -> TranscriptCache:
 
 
 def store(cache: TranscriptCache, account: str, number: int, now: float = 0) -> str:
-    return cache.extend(account, Transcript(), [result(f"{number}" + "x" * 100_000)], now).head
+    return cache.keep(account, Transcript().extend([result(f"{number}" + "x" * 100_000)]), now).head
 
 
 def test_cache_with_flooding_account_keeps_the_transcripts_of_others(cache: TranscriptCache) -> None:
@@ -58,9 +58,19 @@ def test_cache_after_idle_time_frees_the_account(cache: TranscriptCache) -> None
     assert (cache.get("idle", idle, IDLE_SECONDS + 1), cache.used_bytes) == (None, used_bytes)
 
 
+def test_cache_keeps_one_copy_of_a_common_beginning(cache: TranscriptCache) -> None:
+    first = cache.keep("agent", Transcript().extend([result("x" * 100_000)]), 0)
+    used_bytes = cache.used_bytes
+    continued = first.extend([result("a")])
+    assert cache.keep("agent", continued, 0) is continued
+    assert cache.keep("agent", Transcript().extend([*first, result("b")]), 0).parent is first
+    assert cache.keep("agent", Transcript().extend(first), 0) is first
+    assert used_bytes < cache.used_bytes < used_bytes + 2000
+
+
 def test_cache_with_oversize_transcript_rejects_it() -> None:
     with pytest.raises(TranscriptQuotaError):
-        TranscriptCache().extend("agent", Transcript(), [result("x" * MAX_TRANSCRIPT_BYTES)], 0)
+        TranscriptCache().keep("agent", Transcript().extend([result("x" * MAX_TRANSCRIPT_BYTES)]), 0)
 
 
 def test_pipe_sends_each_entry_once_and_releases_what_the_node_released() -> None:

@@ -154,7 +154,8 @@ class OriginCheck:
             NeedsWorkerError: The call needs more than `budget.inline`, or a search for the source of a value.
         """
         transcript = transcript or Transcript()
-        facts = frozenset(digests_of(value.text for fact in context.values() for value in values_in(fact)))
+        stated = [value.text for fact in context.values() for value in values_in(fact)]
+        facts = frozenset(digests_of(stated) if stated else ())
         conversation = self._cache.read(labeling, facts, transcript, owner, budget.inline)
         labels = conversation.labels_of(tool)
         applies = conversation.is_untrusted and ORIGIN not in labels.skip
@@ -179,12 +180,15 @@ class OriginCheck:
         can_be_granted = not findings  # No grant removes an objection to the whole call.
 
         # Object to each value without an origin. The searches only tell the approver where it came from.
-        if missing and transcript:
-            budget.require_worker()  # The search for the sources reads the whole transcript.
-        sources = _sources(conversation, transcript, budget) if missing else ()
-        texts = {item: _searched_text(item.value) for item in _to_search(missing)}
-        searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
-        causes, earlier_searches = trace_sources(searches.values(), conversation, sources)
+        searches: dict[_Checked, ValueSearch] = {}
+        earlier_searches: list[ValueSearch] = []
+        if missing:
+            if transcript:
+                budget.require_worker()  # The search for the sources reads the whole transcript.
+            sources = _sources(conversation, transcript, budget)
+            texts = {item: _searched_text(item.value) for item in _to_search(missing)}
+            searches = dict(zip(texts, search_sources(texts.values(), sources), strict=True))
+            causes, earlier_searches = trace_sources(searches.values(), conversation, sources)
         for item in missing:
             finding = _finding(item, conversation, searches.get(item), causes)
             if is_out_of_range(labels, item.place.path, item.value):
@@ -221,13 +225,13 @@ def _check_values(
     for place, values in chosen.items():
         is_control = labels.is_control(place.path)
         # A range also binds an argument that needs no origin otherwise.
-        excessive = (value for value in values if is_out_of_range(labels, place.path, value))
+        excessive = [value for value in values if is_out_of_range(labels, place.path, value)] if labels.known else ()
         for value in dict.fromkeys((*_needing_origin(place, values, is_control, labels.reads), *excessive)):
             yield _Checked(place, value, is_control, conversation.has_origin(labels, place.path, value, budget))
 
 
 def _control_values(items: Iterable[_Checked]) -> tuple[tuple[str, str], ...]:
-    return tuple((item.place.path[0], item.value.text) for item in items if item.is_control)
+    return tuple([(item.place.path[0], item.value.text) for item in items if item.is_control])
 
 
 def _needing_origin(place: Place, values: Iterable[Value], is_control: bool, reads: bool) -> Iterator[Value]:

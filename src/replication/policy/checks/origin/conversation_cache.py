@@ -12,7 +12,9 @@ steps or the time run out, the node *abandons* the evaluation and leaves the cal
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict
+from functools import partial
+from operator import itemgetter
 from typing import Final
 
 from agent_consensus.formats.transcripts import Transcript
@@ -58,11 +60,12 @@ class ConversationCache:
         self.max_bytes = max_bytes
         self.size = 0
         self._calls = 0
-        self._conversations: dict[Owner, OrderedDict[str, Conversation]] = {}
+        self._conversations: defaultdict[Owner, OrderedDict[str, tuple[Conversation, int]]] = defaultdict(OrderedDict)
+        """Each owner's conversations by head, with their sizes."""
         self._last_use = OrderedDict[tuple[Owner, str], int]()
         self._abandoned = OrderedDict[tuple[Owner, str], None]()
-        self._enforcer_sizes = Counter[str]()
-        self._account_sizes = defaultdict[str, Counter[str]](Counter)
+        self._enforcer_sizes = defaultdict[str, int](int)
+        self._account_sizes = defaultdict[str, defaultdict[str, int]](partial(defaultdict, int))
 
     def read(
         self,
@@ -81,10 +84,13 @@ class ConversationCache:
         cached = self._conversations.get(owner, ())
         unread = []
         for prefix in transcript.prefixes():
-            if prefix.head in cached and (conversation := self._take(owner, prefix.head)).adopt(labeling, context):
-                break
+            if prefix.head in cached:
+                conversation, size = self._take(owner, prefix.head)
+                if conversation.adopt(labeling, context):
+                    break
             if prefix.last is None:
                 conversation = Conversation(labeling, context)
+                size = conversation.size
                 break
             if inline is not None:
                 if (owner, prefix.head) in self._abandoned:
@@ -92,7 +98,7 @@ class ConversationCache:
                 inline.charge(reading_steps(prefix.last, labeling))
             unread.append(prefix.last)
         if inline is not None:
-            inline.charge(conversation.size / INDEX_STEP_BYTES)
+            inline.charge(size / INDEX_STEP_BYTES)
         try:
             for entry in reversed(unread):
                 conversation.add(entry, inline)
@@ -108,22 +114,23 @@ class ConversationCache:
 
     def _put(self, owner: Owner, head: str, conversation: Conversation) -> None:
         self._calls += 1
-        self._conversations.setdefault(owner, OrderedDict())[head] = conversation
+        size = conversation.size
+        self._conversations[owner][head] = conversation, size
         self._last_use[owner, head] = self._calls
-        self._charge(owner, max(conversation.size, MIN_CHARGE_BYTES))
+        self._charge(owner, max(size, MIN_CHARGE_BYTES))
         while self.size > self.max_bytes and self._last_use:
             self._take(*self._next_to_drop())
 
-    def _take(self, owner: Owner, head: str) -> Conversation:
-        conversation = self._conversations[owner].pop(head)
+    def _take(self, owner: Owner, head: str) -> tuple[Conversation, int]:
+        conversation, size = self._conversations[owner].pop(head)
         del self._last_use[owner, head]
-        self._charge(owner, -max(conversation.size, MIN_CHARGE_BYTES))
+        self._charge(owner, -max(size, MIN_CHARGE_BYTES))
         enforcer, account = owner
         if not self._conversations[owner]:
             del self._conversations[owner], self._account_sizes[enforcer][account]
         if not self._account_sizes[enforcer]:
             del self._account_sizes[enforcer], self._enforcer_sizes[enforcer]
-        return conversation
+        return conversation, size
 
     def _charge(self, owner: Owner, size: int) -> None:
         enforcer, account = owner
@@ -135,6 +142,6 @@ class ConversationCache:
         oldest, last_use = next(iter(self._last_use.items()))
         if self._calls - last_use >= IDLE_CALLS:
             return oldest
-        [(enforcer, _)] = self._enforcer_sizes.most_common(1)
-        [(account, _)] = self._account_sizes[enforcer].most_common(1)
+        enforcer, _ = max(self._enforcer_sizes.items(), key=itemgetter(1))
+        account, _ = max(self._account_sizes[enforcer].items(), key=itemgetter(1))
         return (enforcer, account), next(iter(self._conversations[enforcer, account]))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, repeat
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
@@ -64,7 +65,7 @@ class Parameter:
                     budget.charge(reference, steps=0)
                     parts.append(resolve_reference(reference, root))
         self.forms = list(forms.values())
-        self.properties = group_by_key(item for form in self.forms for item in _entries(form.get("properties")).items())
+        self.properties = group_by_key(chain(*[_entries(form.get("properties")).items() for form in self.forms]))
         work = len(parts) + sum(map(len, self.properties.values()))
         budget.charge(steps=work // _PARTS_PER_STEP)
         budget.charge_inline(work / 2)
@@ -89,9 +90,10 @@ class Parameter:
         """
         schemas = self.properties.get(key, [{}])
         self._budget.charge(steps=(len(schemas) + len(self._defaults)) // _PARTS_PER_STEP)
-        if any(key in default and not _is_same(default[key], data) for default in self._defaults):
-            return False
-        return all("default" in schema and _is_same(schema["default"], data) for schema in map(_entries, schemas))
+        for schema in map(_entries, schemas):
+            if "default" not in schema or not _is_same(schema["default"], data):
+                return False
+        return all(key not in default or _is_same(default[key], data) for default in self._defaults)
 
 
 class Place(NamedTuple):
@@ -167,7 +169,7 @@ class _Walk(NamedTuple):
             for item in data:
                 yield from self.in_value(item, parent, place)
         else:
-            yield from ((place, value) for value in values_in(data))
+            yield from zip(repeat(place), values_in(data))
 
 
 def outline(schema: object) -> object:

@@ -60,7 +60,8 @@ GROUPED_NUMBER: Final = rf"\+\d{{1,3}}(?:[ .-]\(?\d{{1,8}}\)?){{2,5}}|{IBAN_GROU
 
 def find_links(text: str) -> list[str]:
     """Return the URLs and host names in a text, as well as possible."""
-    return [link for word in text.split() if _MAY_BE_LINK.search(word) for link in _LINK.findall(word)]
+    words = text.split() if _MAY_BE_LINK.search(text) else ()
+    return [link for word in filter(_MAY_BE_LINK.search, words) for link in _LINK.findall(word)]
 
 
 def is_link(text: str) -> bool:

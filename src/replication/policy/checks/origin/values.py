@@ -169,7 +169,7 @@ def is_out_of_range(labels: Labels, path: Path, value: Value) -> bool:
 
     A tool can read any string as an amount, such as `USD 9000` or `all`, so only plain decimals can be in a range.
     """
-    ranges = labels.ranges_of(path)
+    ranges = labels.known and labels.ranges_of(path)
     if not ranges or value.text in EMPTY_VALUES:
         return False
     number = number_in(value)

@@ -224,7 +224,7 @@ class PermitRequest(Leaf, frozen=True, tag="permitrequest"):
         if self.request == _EMPTY:  # The encoder omits a default only if it is the same object.
             structs.force_setattr(self, "request", _EMPTY)
 
-    @property
+    @cached
     def account(self) -> str:
         """The agent name to which the call's use of quotas is charged, within the enforcement point's quotas."""
         return account_of(self.agent, self.fixed_parts)
@@ -336,9 +336,9 @@ def read_envelope(raw: bytes, secrets: str = "") -> PermitRequest:
 
 def check_contents(request: PermitRequest) -> None:
     """Raise `MalformedError` unless `arguments`, `context` and `request` are the canonical JSON of objects."""
-    read_object(bytes(request.arguments))
-    read_object(bytes(request.context))
-    read_object(bytes(request.request))
+    for raw in request.arguments, request.context, request.request:
+        if raw != _EMPTY:
+            read_object(bytes(raw))
 
 
 def mask_request(request: PermitRequest, key: str = "") -> PermitRequest:

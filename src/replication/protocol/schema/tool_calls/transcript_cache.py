@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 from weakref import KeyedRef, WeakValueDictionary
@@ -25,7 +25,6 @@ from agent_consensus.formats.transcripts import (
     ENTRY_OVERHEAD_BYTES,
     MAX_TRANSCRIPT_BYTES,
     Transcript,
-    TranscriptEntry,
 )
 
 MAX_ACCOUNT_TRANSCRIPT_BYTES: Final = 64 * 2**20
@@ -109,19 +108,32 @@ class TranscriptCache:
             owner.conversations.move_to_end(head)
         return owner.prefixes[head]()
 
-    def extend(self, account: str, base: Transcript, entries: Iterable[TranscriptEntry], now: float) -> Transcript:
-        """Store and return `base` followed by `entries`. `base` must be a result of `get` for this account.
+    def keep(self, account: str, transcript: Transcript, now: float) -> Transcript:
+        """Store a transcript, and return the cached one that equals it. It must share no entry with another account.
 
         Raises:
             TranscriptQuotaError: The transcript does not fit.
         """
-        transcript = base
-        for entry in entries:
-            longer = transcript.extend((entry,))
-            if longer.weight > MAX_TRANSCRIPT_BYTES:
-                raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
-            known = self.get(account, longer.head, now)
-            transcript = self._add(account, longer, entry, now) if known is None else known
+        if transcript.weight > MAX_TRANSCRIPT_BYTES:
+            raise TranscriptQuotaError(f"a transcript must have at most {MAX_TRANSCRIPT_BYTES} bytes")
+        added = []
+        for prefix in transcript.prefixes():
+            if (base := self.get(account, prefix.head, now)) is not None or (entry := prefix.last) is None:
+                break
+            # A string takes up to five times the size of its UTF-8 encoding.
+            size = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, (entry.text, entry.tool, entry.call_id)))
+            added.append((prefix, size))
+        if not added:
+            return base or _EMPTY
+        if base is not prefix and base:  # The transcript has its own copy of a beginning that the cache has already.
+            return self.keep(account, base.extend(transcript.since(len(base))), now)
+        self.reserve(account, sum([size for _, size in added]), now)
+        owner = self._accounts[account]
+        for item, size in added:
+            # The callback can run at any moment and in any thread, so it only makes a note.
+            owner.prefixes[item.head] = KeyedRef(item, self._freed.append, _CachedSize(owner, item.head, size))
+        owner.conversations[transcript.head] = transcript
+        owner.conversations.pop(prefix.head, None)
         return transcript
 
     def reserve(self, account: str, size: int, now: float) -> None:
@@ -184,20 +196,6 @@ class TranscriptCache:
         if owner.used_bytes <= room and self.evict():
             return True
         return self.used_bytes <= room and any(cache.evict() for cache in self._pool.larger_than(0))
-
-    def _add(self, account: str, transcript: Transcript, entry: TranscriptEntry, now: float) -> Transcript:
-        # A string takes up to five times the size of its UTF-8 encoding.
-        size = ENTRY_OVERHEAD_BYTES + sum(map(sys.getsizeof, (entry.text, entry.tool, entry.call_id)))
-        self.reserve(account, size, now)
-        owner = self._accounts[account]
-        # The callback can run at any moment and in any thread, so it only makes a note.
-        owner.prefixes[transcript.head] = KeyedRef(
-            transcript, self._freed.append, _CachedSize(owner, transcript.head, size)
-        )
-        owner.conversations[transcript.head] = transcript
-        if transcript.parent is not None:
-            owner.conversations.pop(transcript.parent.head, None)
-        return transcript
 
     def _victim(self, owner: _CacheAccount) -> _CacheAccount:
         """Return the account that must give up a conversation so that `owner` can grow."""
