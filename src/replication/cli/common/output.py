@@ -14,17 +14,20 @@ import stat
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import cache
 from io import TextIOWrapper
+from itertools import zip_longest
 from shutil import get_terminal_size
 from textwrap import fill
 from typing import TYPE_CHECKING, Final, TextIO
 
-from agent_consensus.formats.escape import RESULT_MARKER, printable, printable_json
+from agent_consensus.formats.escape import RESULT_MARKER, Escaped, printable, printable_json
 from replication.ui.text.labels import TONES
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderableType
     from rich.measure import Measurement
+    from rich.segment import Segment
     from rich.status import Status
     from rich.table import Table
     from rich.text import Text
@@ -248,8 +251,8 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) 
     A column whose name starts with ``>`` is right-aligned. Empty columns are omitted. A table with a title and no rows
     prints nothing.
     """
-    cells = [[styled(cell) for cell in row] for row in rows]
-    used = [number for number in range(len(columns)) if not cells or any(row[number].plain for row in cells)]
+    cells = [[_lines(cell) for cell in row] for row in rows]
+    used = [number for number in range(len(columns)) if not cells or any(any(row[number]) for row in cells)]
     return ResponsiveTable(
         title, [columns[number] for number in used], [[row[number] for number in used] for row in cells]
     )
@@ -258,16 +261,32 @@ def table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) 
 class ResponsiveTable:
     """A table that fits the terminal width without splitting words.
 
-    If the columns cannot fit, each row is printed as a list of names and values.
+    If the columns cannot fit, each row is printed as a list of names and values. A cell is a tuple of escaped lines.
+    The class pads them itself, because a `rich.table.Table` needs more time for a row than the cluster does.
     """
 
-    def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> None:
+    def __init__(self, title: str, columns: Sequence[str], rows: Sequence[Sequence[tuple[str, ...]]]) -> None:
         self._title = title
         self._columns = columns
         self._rows = rows
 
-    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType]:
-        from rich.table import Table
+    def __rich_console__(self, console: Console, options: ConsoleOptions) -> Iterator[RenderableType | Segment]:
+        from rich.cells import cell_len
+        from rich.segment import Segment
+        from rich.text import Text
+
+        @cache
+        def padded(cell: tuple[str, ...], number: int, style: str = "") -> list[Segment]:
+            """Return the lines of a cell in the column with the given number."""
+            segments = []
+            for line in cell:
+                color = console.get_style(style or _STYLES.get(line, "none"))
+                parts = [line] if cell_len(line) <= widths[number] else Text(line).wrap(console, widths[number])
+                for part in (str(part).rstrip(" ") for part in parts):
+                    space = " " * (widths[number] - cell_len(part))
+                    text = space + part if self._columns[number].startswith(">") else part + space
+                    segments.append(Segment(text + " " * GAP * (number < len(widths) - 1), color))
+            return segments
 
         if self._title:
             if not self._rows:
@@ -275,36 +294,36 @@ class ResponsiveTable:
             yield ""
             yield styled(self._title)
         widths = self._widths(options.max_width)
-        if widths is None:
+        if self._columns and not widths:
             for row in self._rows:
                 named = zip(self._columns, row, strict=True)
-                yield pairs({name.lstrip(">"): cell for name, cell in named if cell.plain})
+                yield pairs({name.lstrip(">"): list(map(Escaped, cell)) for name, cell in named if any(cell)})
                 yield ""
             return
-        grid = Table(box=None, padding=(0, GAP, 0, 0), pad_edge=False)
-        for column, width in zip(self._columns, widths, strict=True):
-            grid.add_column(column.lstrip(">"), justify="right" if column.startswith(">") else "left", width=width)
-        for row in self._rows:
-            grid.add_row(*row)
-        yield grid
+        header = [padded((name.lstrip(">"),), number, "table.header") for number, name in enumerate(self._columns)]
+        for cells in header, *(map(padded, row, range(len(row))) for row in self._rows):
+            for line in zip_longest(*cells):
+                yield from (part or padded(("",), number)[0] for number, part in enumerate(line))
+                yield Segment.line()
 
-    def _widths(self, available: int) -> list[int] | None:
-        """Compute the column widths for the available width, or return None if the table cannot fit.
+    def _widths(self, available: int) -> list[int]:
+        """Compute the column widths for the available width, or return an empty list if the table cannot fit.
 
         Each column starts at the width of its longest line and can shrink to the width of its longest word.
         """
         from rich.cells import cell_len
 
         columns = [
-            [name.lstrip(">"), *(row[number].plain for row in self._rows)] for number, name in enumerate(self._columns)
+            {name.lstrip(">"), *(line for row in self._rows for line in row[number])}
+            for number, name in enumerate(self._columns)
         ]
-        widths = [max(cell_len(line) for text in column for line in text.split("\n")) for column in columns]
+        widths = [max(map(cell_len, column)) for column in columns]
         min_widths = [
             max((cell_len(word) for text in column for word in text.split()), default=0) for column in columns
         ]
         available -= GAP * (len(columns) - 1)
         if sum(min_widths) > available:
-            return None
+            return []
         for _ in range(sum(widths) - available):  # Take one character at a time from the widest column that has one.
             _, widest = max((width, number) for number, width in enumerate(widths) if width > min_widths[number])
             widths[widest] -= 1
@@ -337,22 +356,23 @@ class Verbatim:
 
 
 def styled(cell: object) -> Text:
-    """Convert a table cell to escaped rich text, colored if it is a known status.
-
-    A mapping is rendered as JSON, and a list as one item per line.
-    """
+    """Convert a table cell to escaped rich text, colored if it is a known status."""
     from rich.text import Text
 
-    if isinstance(cell, Text):
-        return cell
+    return Text("\n").join(Text(line, style=_STYLES.get(line, "")) for line in _lines(cell))
+
+
+def _lines(cell: object) -> tuple[str, ...]:
+    """Return the escaped lines of a table cell. A mapping is rendered as JSON, and a list as one item per line."""
+    if isinstance(cell, str):
+        return (printable(str(cell)),)
     if isinstance(cell, Mapping):
-        return Text(printable_json(json.dumps(cell, ensure_ascii=False, sort_keys=True)))
+        return (printable_json(json.dumps(cell, ensure_ascii=False, sort_keys=True)),)
     if isinstance(cell, list | tuple):
-        return Text("\n").join(map(styled, cell))
+        return tuple(line for item in cell for line in _lines(item)) or ("",)
     if isinstance(cell, bool):
         cell = "yes" if cell else "no"
-    text = "" if cell is None else str(cell)
-    return Text(printable(text), style=_STYLES.get(text, ""))
+    return _lines("" if cell is None else str(cell))
 
 
 def pairs(fields: Mapping[str, object]) -> Table:

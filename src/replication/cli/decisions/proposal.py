@@ -92,7 +92,9 @@ def list_proposals(
             return questions.write_csv(report, histories, output)
         listed = {
             item.id: item
-            for item in client.list_proposals("open" if only_open else "", unconfirmed=unconfirmed)
+            for item in client.list_proposals(
+                "open" if only_open else "", unconfirmed=unconfirmed, page_size=MAX_PAGE_SIZE
+            )
             if selection.matches(item.action, item.target, item.created_ms, item.decided_ms)
             and (found is None or item.id in found)
         }
@@ -106,9 +108,11 @@ def list_proposals(
         listed.values(),
         key=lambda item: (item.kind is ProposalKind.CALL and not item.decided, parse_proposal_id(item.id)),
     )
+    if as_json:
+        return CommandResult([_list_item(item) for item in proposals])
     columns = ("proposal", "action", "target", "result", "votes", "time")
     return CommandResult(
-        [_list_item(item) for item in proposals],
+        None,
         table("", columns, map(views.list_row, proposals)),
         messages="No proposal matches." if (selection or search) and not proposals else "",
     )
