@@ -354,6 +354,9 @@ class ConsensusProtocol(VotingSession):
         """Return whether the audit log is intact, checking every hash, every link and the log's length."""
         return self._chain.verify()
 
+    def _is_chain_valid(self) -> bool:
+        return self._chain.is_intact()
+
     def _counts(self) -> dict[str, int]:
         proposals = self.list_proposals()
         statuses = Counter(proposal.status for proposal in proposals)
@@ -365,7 +368,7 @@ class ConsensusProtocol(VotingSession):
             "rejected": decisions[Decision.REJECTED],
             "executed": statuses[ProposalStatus.EXECUTED],
             "expired": statuses[ProposalStatus.EXPIRED],
-            "audit_entries": len(self._chain.entries),
+            "audit_entries": len(self._chain),
         }
 
     # -- state changes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import pickle
 from collections.abc import Callable
 from typing import Any
 
@@ -289,6 +290,35 @@ def test_verify_audit_chain_hashes_each_entry_once(hashing: list[int]) -> None:
     hashing.clear()
     assert session.verify_audit_chain()
     assert hashing == list(range(70))
+
+
+def test_summary_hashes_only_new_entries_while_no_caller_has_had_the_log(hashing: list[int]) -> None:
+    session = ConsensusProtocol(FIVE, clock=Clock())
+    for _ in range(10):
+        decide(session, "AAARR")
+    hashing.clear()
+    assert [session.summary()["audit_chain_valid"] for _ in range(3)] == [True] * 3
+    assert hashing == [69]
+
+
+def test_summary_notices_a_change_of_an_entry_that_was_obtained_before_an_earlier_summary() -> None:
+    session = ConsensusProtocol(FIVE, clock=Clock())
+    decide(session, "AAA")
+    first = session.audit_log[0]
+    decide(session, "AAA")
+    assert session.summary()["audit_chain_valid"]
+    first.data["target"] = "agent-8"
+    assert not session.summary()["audit_chain_valid"]
+
+
+def test_summary_notices_an_edited_pickle() -> None:
+    session = ConsensusProtocol(FIVE)
+    session.vote(name := session.propose("a", "release", "agent-7"), "a", "approve")
+    session.tally(name)
+    assert session.summary()["audit_chain_valid"]
+    saved = pickle.dumps(session)
+    assert pickle.loads(saved).summary()["audit_chain_valid"]
+    assert not pickle.loads(saved.replace(b"agent-7", b"agent-8")).summary()["audit_chain_valid"]
 
 
 @pytest.mark.parametrize("length", [10, 1000])
