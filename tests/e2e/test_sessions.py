@@ -29,6 +29,7 @@ from replication.errors import (
     AlreadyVotedError,
     InvalidArgumentError,
     InvalidEvidenceError,
+    NotFoundError,
     PermissionDeniedError,
     ProposalExpiredError,
     ProposalNotOpenError,
@@ -323,3 +324,26 @@ def test_cluster_session_rejects_old_decision_presented_as_new_proposal(
         pytest.raises(ResponseError, match=f"{old}, which differs from what was requested"),
     ):
         session.propose("node-1", *action_and_target)
+
+
+def test_get_proposals_returns_what_get_proposal_does_and_asks_fewer_voters(
+    manual_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    reply = Transport.reply
+
+    async def counting(transport: Transport, request: object, *arguments: Any, **options: Any) -> NodeReply:
+        calls.append(request)
+        return await reply(transport, request, *arguments, **options)
+
+    with manual_cluster.client() as client:
+        proposals = [client.propose("escalate", next(TARGETS), {"number": number}) for number in range(2)]
+        manual_cluster.approve(proposals[0])
+        names = [proposal.id for proposal in reversed(proposals)] * 10
+        expected = list(map(client.get_proposal, names))
+        monkeypatch.setattr(Transport, "reply", counting)
+        assert client.get_proposals(names) == expected
+        assert len(calls) < len(names) * len(VOTERS)
+        assert client.get_proposals([]) == []
+        with pytest.raises(NotFoundError):
+            client.get_proposals([*names, "prop-9999"])

@@ -62,6 +62,7 @@ CLIENT = interface(
     Client,
     lambda site: site.client,
     dict.fromkeys(("list_proposals", "grants", "export_chain", "verify_chain"), none)
+    | {"get_proposals": lambda site, _: ([f"prop-{number:04}" for number in range(1, site.size, 10)],)}
     | {"history": lambda *_: (VOTER,), "pages": lambda *_: (ListProposalsRequest(page_size=500),)},
     dict.fromkeys(("agreement", "approvers", "audit_head", "blocs", "endpoints", "epoch", "epoch_chain"), none)
     | dict.fromkeys(("limits", "status", "summary", "survey", "voters"), none)
@@ -103,7 +104,7 @@ def decided(site: Site, session: Any) -> str:
 
 
 SESSION_WHOLE: dict[str, Arguments] = dict.fromkeys(
-    ("audit_log", "list_proposals", "verify_audit_chain", "summary", "render", "detect_shared_dissent"), none
+    ("summary", "render", "audit_log", "list_proposals", "verify_audit_chain", "detect_shared_dissent"), none
 ) | {"get_voter_history": lambda *_: (VOTER,)}
 SESSION_SINGLE: dict[str, Arguments] = dict.fromkeys(
     ("voter_ids", "voter_count", "max_byzantine_faults", "bft_quorum", "voter_agreement_matrix", "detect_voting_blocs"),
@@ -118,3 +119,11 @@ SESSION_SINGLE: dict[str, Arguments] = dict.fromkeys(
 
 SESSION = interface(ClusterSession, Site.new_session, SESSION_WHOLE, SESSION_SINGLE, {"close": "it calls no node"})
 LIBRARY = interface(ConsensusProtocol, lambda site: site.library, SESSION_WHOLE, SESSION_SINGLE, {})
+LIBRARY.operations.append(
+    Operation(
+        "ConsensusProtocol.summary",
+        "ConsensusProtocol.summary after audit_log",  # Its caller could then change any entry.
+        lambda site: site.library.audit_log and site.library.summary,
+        is_whole=True,
+    )
+)

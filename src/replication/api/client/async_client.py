@@ -27,9 +27,9 @@ from replication.api import convert
 from replication.api.client.config import ClientConfig, Endpoint, trusted_epochs
 from replication.api.client.epochs import fetch_epochs
 from replication.api.client.failover import first_accepted
-from replication.api.client.listings import AsyncListing, Items
+from replication.api.client.listings import AsyncListing, Items, unbatched
 from replication.api.client.proposals import RETRY_SECONDS, Check, Proposals
-from replication.api.client.reads import Reader, marked, time_left
+from replication.api.client.reads import Reader, ReadSeries, marked, time_left
 from replication.api.client.replies import CallTurn, NodeReply
 from replication.api.client.salts import choose_id_and_salt
 from replication.api.client.transport import Transport, require_timeout
@@ -119,6 +119,9 @@ EXPORT_TIMEOUT_SECONDS: Final = 600.0
 
 SURVEY_TIMEOUT_SECONDS: Final = 2.0
 """The time for which a survey waits for a node's own status."""
+
+CONCURRENT_READS: Final = 16
+"""The number of proposals that `get_proposals` reads at once, after the first has shown how current a reply must be."""
 
 CONTACT_SECONDS: Final = 2.5
 """The time without a message after which a node considers a peer unreachable."""
@@ -679,6 +682,27 @@ class AsyncClient:
         seconds = self._seconds(options.get("timeout_seconds"))
         return await self._proposals.get(_checked(GetProposalRequest(proposal_id)), seconds, options.get("node"))
 
+    async def get_proposals(self, proposal_ids: Iterable[str], **options: Unpack[CallOptions]) -> list[ProposalInfo]:
+        """Return several proposals as `get_proposal` does, in less time. None is older than the start of the call.
+
+        Args:
+            proposal_ids: The IDs of the proposals.
+            **options: The call options `timeout_seconds` (per proposal) and `node`.
+
+        Returns:
+            The proposals, in the order of their IDs in `proposal_ids`.
+
+        Raises:
+            NotFoundError: One of the proposals does not exist.
+        """
+        seconds, node = self._seconds(options.get("timeout_seconds")), options.get("node")
+        requests = [_checked(GetProposalRequest(name)) for name in proposal_ids]
+        series = ReadSeries()
+        proposals: list[ProposalInfo] = []
+        while batch := requests[len(proposals) : len(proposals) + (CONCURRENT_READS if proposals else 1)]:
+            proposals += await asyncio.gather(*(self._proposals.get(item, seconds, node, series) for item in batch))
+        return proposals
+
     def list_proposals(
         self,
         status: ProposalStatus | str | None = None,
@@ -1010,11 +1034,14 @@ class AsyncClient:
         Raises:
             VerificationError: No node sent a current copy, and at least one sent an invalid one.
         """
-        from replication.api.client.exports import export_lines  # It loads the verifier, which few commands need.
+        async for line in unbatched(self._export_batches(**options)):
+            yield line
+
+    def _export_batches(self, **options: Unpack[CallOptions]) -> AsyncGenerator[Sequence[str]]:
+        from replication.api.client.exports import export_batches  # It loads the verifier, which few commands need.
 
         seconds = options.get("timeout_seconds") or max(self._timeout_seconds, EXPORT_TIMEOUT_SECONDS)
-        async for line in export_lines(self._transport, seconds, options.get("node"), self.audit_head):
-            yield line
+        return export_batches(self._transport, seconds, options.get("node"), self.audit_head)
 
     # ---------------------------------------------------------------------------------------------------------- nodes
 

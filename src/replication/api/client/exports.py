@@ -10,7 +10,7 @@ import asyncio
 import logging
 import socket
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import ExitStack, aclosing, suppress
 from tempfile import TemporaryFile
 from typing import IO, Final
@@ -31,13 +31,15 @@ STALL_SECONDS: Final = 20.0
 MIN_BYTES_PER_SECOND: Final = 32 * 1024
 """The rate below which a node uses up `STALL_SECONDS`, so that it cannot stall with a line now and then."""
 
+BATCH_BYTES: Final = 256 * 1024
+
 _log = logging.getLogger(__name__)
 
 
-async def export_lines(
+async def export_batches(
     transport: Transport, seconds: float, node: str | None, head: Callable[[], Awaitable[AuditHead]]
-) -> AsyncGenerator[str]:
-    """Yield the lines of a verified export, or of the unverified copy of `node`, without line feeds.
+) -> AsyncGenerator[Sequence[str]]:
+    """Yield the lines of a verified export, or of the unverified copy of `node`, in batches and without line feeds.
 
     Each node has `seconds` for its copy, so that a slow one cannot use up the time of the others. If no quorum confirms
     the `head`, the export is the longest valid copy, and is labeled incomplete.
@@ -48,8 +50,7 @@ async def export_lines(
             _log.warning("The export is unverified, because the client has no genesis file.")
         async with aclosing(_chunks(transport, seconds, node)) as chunks:
             async for chunk in chunks:
-                for text in chunk:
-                    yield text
+                yield chunk
         return
     started = time.monotonic()
     confirmed = await head()
@@ -61,9 +62,10 @@ async def export_lines(
             _log.warning("The export is labeled incomplete, because no quorum confirms where the audit log ends.")
         size = file.tell()
         file.seek(0)
-        for line in file:
-            size -= len(line)
-            yield (with_end(line, "incomplete") if is_incomplete and not size else line)[:-1].decode()
+        while lines := file.readlines(BATCH_BYTES):
+            if is_incomplete and file.tell() == size:
+                lines[-1] = with_end(lines[-1], "incomplete")
+            yield [line[:-1].decode() for line in lines]
 
 
 async def _best_copy(

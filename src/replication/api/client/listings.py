@@ -26,6 +26,14 @@ class Items(tuple[T, ...]):
         return result
 
 
+async def unbatched(batches: AsyncGenerator[Iterable[T], None]) -> AsyncGenerator[T, None]:
+    """Yield the items of each batch."""
+    async with aclosing(batches):
+        async for batch in batches:
+            for item in batch:
+                yield item
+
+
 class AsyncListing(AsyncIterator[T]):
     """An asynchronous iterator that fetches a list page by page.
 
@@ -35,15 +43,15 @@ class AsyncListing(AsyncIterator[T]):
 
     def __init__(self, pages: AsyncGenerator[Any, None]) -> None:
         self.verified = False
-        self._items = self._read(pages)
+        self._batches = self._read(pages)
+        self._items = unbatched(self._batches)
 
-    async def _read(self, pages: AsyncGenerator[Any, None]) -> AsyncGenerator[T, None]:
+    async def _read(self, pages: AsyncGenerator[Any, None]) -> AsyncGenerator[Iterable[T], None]:
         is_verified = True
         async with aclosing(pages):
             async for page in pages:
                 self.verified = is_verified = is_verified and page.verified
-                for item in page.items:
-                    yield item
+                yield page.items
 
     async def __anext__(self) -> T:
         return await anext(self._items)

@@ -336,7 +336,7 @@ class ClusterSession(VotingSession):
     def list_proposals(self, status: ProposalStatus | str | None = None) -> list[Proposal]:
         """Return the proposals, oldest first.
 
-        The method makes one RPC per proposal, except for decided proposals that the session has already fetched.
+        The method reads each proposal by itself, except for decided proposals that the session has already fetched.
 
         Args:
             status: The status to filter by. Defaults to all proposals.
@@ -350,7 +350,11 @@ class ClusterSession(VotingSession):
         if status != ProposalStatus.OPEN:
             self._warn_of_archives()
         with _consensus_errors():
-            return [self._listed(item) for item in self.client.list_proposals(status)]
+            listed = list(self.client.list_proposals(status, page_size=MAX_PAGE_SIZE))
+            unknown = [item.id for item in listed if item.digest not in self._decided]
+            read_ms = host_time_ms()
+            fetched = dict(zip(unknown, self.client.get_proposals(unknown), strict=True))
+            return [self._listed(item, fetched.get(item.id), read_ms) for item in listed]
 
     def get_voter_history(self, voter_id: str) -> list[tuple[str, Vote]]:
         """Return a voter's latest vote on each proposal.
@@ -366,7 +370,8 @@ class ClusterSession(VotingSession):
         """
         self._require_voter(voter_id)
         self._warn_of_archives()
-        latest_votes = {item.proposal_id: _vote(item.vote) for item in self.client.history(voter_id)}
+        history = self.client.history(voter_id, page_size=MAX_PAGE_SIZE)
+        latest_votes = {item.proposal_id: _vote(item.vote) for item in history}
         return sorted(latest_votes.items(), key=lambda item: (len(item[0]), item[0]))
 
     def voter_agreement_matrix(self) -> dict[str, dict[str, float]]:
@@ -440,15 +445,14 @@ class ClusterSession(VotingSession):
             self._digests[proposal.id] = proposal.digest
         return proposal
 
-    def _listed(self, item: ProposalInfo) -> Proposal:
-        """Fetch the full proposal for an item of a proposal list, using a cache for decided proposals."""
-        cached = self._decided.get(item.digest)
-        if cached is not None:
+    def _listed(self, item: ProposalInfo, info: ProposalInfo | None, read_ms: int) -> Proposal:
+        """Return the proposal for an item of a list, from its details as of `read_ms`, or else from the cache."""
+        if info is None:
+            cached = self._decided[item.digest]
             cached.status = item.status
             return cached
-        info = self._require_proposal(item.id)
-        proposal = _proposal(info)
-        if info.verified and info.decided and host_time_ms() > item.decided_ms + LATE_VOTE_MS:  # The votes are final.
+        proposal = _proposal(self._same(info))
+        if info.verified and info.decided and read_ms > info.decided_ms + LATE_VOTE_MS:  # The votes are final.
             self._decided[info.digest] = proposal
         return proposal
 

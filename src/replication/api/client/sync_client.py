@@ -6,12 +6,14 @@ import asyncio
 import functools
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Generator, Iterable, Iterator
 from concurrent.futures import CancelledError, Future
+from contextlib import closing
+from itertools import chain
 from pathlib import Path
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
 
-from replication.api.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
+from replication.api.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient, CallOptions
 from replication.api.client.config import ClientConfig, Endpoint
 from replication.api.client.listings import AsyncListing, Listing
 from replication.api.client.transport import require_own_process
@@ -57,7 +59,7 @@ def _listing(
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> Listing[T]:
         listing = method(client._client, *args, **kwargs)
-        return Listing(listing, client._iterate(listing))
+        return Listing(listing, client._unbatched(listing._batches))
 
     return call  # type: ignore[return-value]  # Only the name of the first parameter differs.
 
@@ -163,6 +165,7 @@ class Client:
     revoke_grant = _blocking(AsyncClient.revoke_grant)
     grants = _listing(AsyncClient.grants)
     get_proposal = _blocking(AsyncClient.get_proposal)
+    get_proposals = _blocking(AsyncClient.get_proposals)
     list_proposals = _listing(AsyncClient.list_proposals)
     holds = _blocking(AsyncClient.holds)
     watch = _iterating(AsyncClient.watch)
@@ -181,7 +184,6 @@ class Client:
     limits = _blocking(AsyncClient.limits)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
-    export_chain = _iterating(AsyncClient.export_chain)
     voters = _blocking(AsyncClient.voters)
     call_confirmed = _blocking(AsyncClient.call_confirmed)
     approvers = _blocking(AsyncClient.approvers)
@@ -190,6 +192,11 @@ class Client:
     failed_votes = _blocking(AsyncClient.failed_votes)
     endpoint_of = _blocking(AsyncClient.endpoint_of)
     survey = _blocking(AsyncClient.survey)
+
+    @functools.wraps(AsyncClient.export_chain)
+    def export_chain(self, **options: Unpack[CallOptions]) -> Iterator[str]:
+        """See `AsyncClient.export_chain`."""
+        return self._unbatched(self._client._export_batches(**options))
 
     def close(self) -> None:
         """Close the connections and stop the background thread. Calling this method again has no effect."""
@@ -223,6 +230,11 @@ class Client:
         except BaseException:
             future.cancel()  # Do not leave the call running after Ctrl-C.
             raise
+
+    def _unbatched(self, batches: AsyncIterator[Iterable[T]]) -> Generator[T, None, None]:
+        """Yield the items of each batch. Waking the client's thread for each item would cost more than reading it."""
+        with closing(self._iterate(batches)) as fetched:
+            yield from chain.from_iterable(fetched)
 
     def _iterate(self, items: AsyncIterator[T]) -> Generator[T, None, None]:
         """Yield the items of an asynchronous iterator, fetching each item on demand."""

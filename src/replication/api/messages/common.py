@@ -19,6 +19,9 @@ AgentNames = Annotated[tuple[Annotated[str, Meta(max_length=257)], ...], Meta(ma
 
 Duration = Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)]
 
+_copied_names: Final[dict[tuple[object, ...], list[str]]] = {}
+"""The attributes that `copy_into` copies. There is one item for each call in the source code."""
+
 
 class Request(Struct, Generic[T], frozen=True):
     """The base class of all requests. `T` is the response type."""
@@ -29,7 +32,10 @@ def copy_into(kind: type[T], source: object, **others: Any) -> T:
 
     The keyword arguments in `others` add or override fields.
     """
-    names: tuple[str, ...] = kind.__struct_fields__  # type: ignore[attr-defined]  # All responses are structs.
-    return kind(
-        **{name: getattr(source, name) for name in names if name not in others and hasattr(source, name)}, **others
-    )
+    key = kind, type(source), *others
+    if key not in _copied_names:
+        names: tuple[str, ...] = kind.__struct_fields__  # type: ignore[attr-defined]  # All responses are structs.
+        _copied_names[key] = [name for name in names if name not in others and hasattr(source, name)]
+    for name in _copied_names[key]:
+        others[name] = getattr(source, name)
+    return kind(**others)

@@ -16,7 +16,6 @@ from msgspec import structs
 from replication._util.grouping import group_by_key
 from replication._util.limits import parse_proposal_id
 from replication._util.plural import pluralize
-from replication._util.tasks import map_in_threads
 from replication.api.client import Client
 from replication.api.messages.voting import ProposalInfo
 from replication.consensus.holds import STATUS_ACTIONS
@@ -32,8 +31,6 @@ from replication.protocol.schema.epochs import Epoch
 from replication.protocol.schema.kinds import ProposalKind
 from replication.protocol.schema.proposals import Proposal
 from replication.ui.text.holds import holds_ended_when_proposed
-
-CONCURRENT_READS: Final = 16
 
 _REASONS: Final = {
     "older": "older than the most recent ones. To include more, specify --since or --last",
@@ -77,7 +74,7 @@ class PastProposals:
     def fetch(self, client: Client, period: ProposalFilter, last: int | None) -> None:
         """Fetch the proposals of a period, or its `last` ones. Raise `NotFoundError` for an unknown voter."""
         if not self.replaces_all:
-            next(iter(client.history(self.voter)), None)  # Only the error matters.
+            next(iter(client.history(self.voter, page_size=1)), None)  # Only the error matters.
         total = client.summary().total_proposals
         listed = list(client.list_proposals(page_size=500))
         proposals = self._select(client, listed, period, last)
@@ -107,8 +104,8 @@ class PastProposals:
         remaining = [item.id for item in in_period if item.kind is not ProposalKind.CALL]
         wanted = last or len(remaining)
         selected: list[ProposalInfo] = []
-        while count := min(wanted - len(selected), len(remaining), CONCURRENT_READS):
-            for proposal in map_in_threads(client.get_proposal, [remaining.pop() for _ in range(count)]):
+        while count := min(wanted - len(selected), len(remaining)):
+            for proposal in client.get_proposals([remaining.pop() for _ in range(count)]):
                 if self._is_bypassed(proposal):
                     self.skipped["bypassed"] += 1
                 elif proposal.evidence is None:
