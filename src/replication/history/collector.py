@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from functools import lru_cache
 from typing import Any, NamedTuple
+
+from msgspec import json
 
 from replication._util.codec import decode
 from replication._util.limits import parse_proposal_id
@@ -66,7 +68,7 @@ class CollectedEntries(ScratchDatabase):
         for proposal_id, value in evidence.items():
             if value is not None:
                 statement = "UPDATE entries SET evidence = ? WHERE opened = ?"
-                self.connection.execute(statement, (json.dumps(value), _number(proposal_id)))
+                self.connection.execute(statement, (json.encode(value), _number(proposal_id)))
 
     def add_block(self, block: ExportedBlock) -> None:
         """Add the entries of a block, and the evidence that matches their salted digests."""
@@ -87,7 +89,7 @@ class CollectedEntries(ScratchDatabase):
     def evidence(self, proposal_id: str) -> dict[str, Any] | None:
         """Return the evidence of a proposal, or None if no export has disclosed it."""
         text = self._one("SELECT evidence FROM entries WHERE opened = ?", parse_proposal_id(proposal_id))
-        return text and json.loads(text)  # type: ignore[no-any-return]
+        return text and json.decode(text)  # type: ignore[no-any-return]
 
     def next_undisclosed(self, start: int) -> Entry | None:
         """Return the first entry from `start` on in which the newest export opens a proposal without its evidence."""
@@ -115,6 +117,7 @@ class CollectedEntries(ScratchDatabase):
         return next(self.connection.execute(query, (value,)), (None,))[0]
 
 
+@lru_cache(1024)  # The proposal, its ballots and its tally are usually close together.
 def _number(proposal_id: str) -> int:
     """Return the number of a proposal whose ID comes from an entry that may yet turn out to be forged."""
     require(re.fullmatch("prop-[0-9]{4,16}", proposal_id), f"{proposal_id!r:.40} is not a proposal ID")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import pickle
 import sqlite3
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final, Generic, TypeVar
+
+import msgspec
 
 from replication._util.sqlite import is_host_error
 from replication.errors import OperatorError
@@ -41,7 +42,8 @@ def needing_space() -> Iterator[None]:
 class DiskMap(ScratchDatabase, Generic[K, V]):
     """A mapping that keeps only its recently used values in memory. A value may be changed in place until `trim`."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: type[V]) -> None:
+        self._decode = msgspec.json.Decoder(kind).decode
         super().__init__("CREATE TABLE items (key PRIMARY KEY, value BLOB)")
         self._cache: dict[K, V | None] = {}
 
@@ -52,13 +54,13 @@ class DiskMap(ScratchDatabase, Generic[K, V]):
         """Return the value of a key, or None."""
         if key not in self._cache:
             row = self.connection.execute("SELECT value FROM items WHERE key = ?", (key,)).fetchone()
-            self._cache[key] = row and pickle.loads(row[0])  # noqa: S301  # Only `trim` writes the database.
+            self._cache[key] = row and self._decode(row[0])
         return self._cache[key]
 
     def trim(self, limit: int = CACHED_VALUES) -> None:
         """Move the values to the disk if more than `limit` of them are in memory."""
         if len(self._cache) > limit:
-            rows = ((key, pickle.dumps(value)) for key, value in self._cache.items() if value is not None)
+            rows = ((key, msgspec.json.encode(value)) for key, value in self._cache.items() if value is not None)
             self.connection.executemany("REPLACE INTO items VALUES (?, ?)", rows)
             self._cache.clear()
 
@@ -66,4 +68,4 @@ class DiskMap(ScratchDatabase, Generic[K, V]):
         """Yield a copy of each value, in the order of the keys."""
         self.trim(0)
         for (value,) in self.connection.execute("SELECT value FROM items ORDER BY key"):
-            yield pickle.loads(value)  # noqa: S301  # as above
+            yield self._decode(value)

@@ -56,6 +56,8 @@ PROPOSAL_STATES: Final = ("approved", "rejected", "no_quorum", "expired", "open"
 MAX_PARTICIPANTS: Final = 10 * MAX_VOTERS
 """The maximum number of current and former voters in a report. Comparing their votes costs O(n²)."""
 
+_VOTE_VALUES: Final = {value.value: value for value in VoteValue}
+
 _UNANSWERED: Final = (TallyCause.WINDOW, TallyCause.EXPIRED, TallyCause.CLOSED, TallyCause.WITHDRAWN)
 """The causes that end a wait for votes. With any other cause, the votes sufficed, or the question had become moot."""
 
@@ -306,8 +308,8 @@ class ReportData:
         """The signed proposals whose tally has not come yet, by ID."""
         self._rules: dict[str, ClusterRules] = {}
         """The voting rules under which each of those proposals was made."""
-        self._proposals = DiskMap[int, ProposalHistory]()
-        self._terminated = DiskMap[str, str]()
+        self._proposals = DiskMap[int, ProposalHistory](ProposalHistory)
+        self._terminated = DiskMap[str, str](str)
         """The ID of the terminate proposal that is in force, or an empty string, by target."""
         for entry, epoch, is_newest in collected:
             self._apply(entry, epoch, is_newest=is_newest)
@@ -452,8 +454,9 @@ class ReportData:
 
     def _proposal(self, proposal_id: str) -> ProposalHistory:
         number = parse_proposal_id(proposal_id)
-        self.last_proposal = max(self.last_proposal, number)
-        history = self._proposals[number] = self._proposals.get(number) or ProposalHistory(proposal_id)
+        if (history := self._proposals.get(number)) is None:
+            self.last_proposal = max(self.last_proposal, number)
+            history = self._proposals[number] = ProposalHistory(proposal_id)
         return history
 
     def _mention(self, proposal_id: str) -> ProposalHistory:
@@ -482,7 +485,7 @@ class ReportData:
             history.votes_requested_by[voter] = vote.requested_by
             if (proposed_ms := history.proposed_ms) is not None:
                 # A late vote waits some seconds for a block, which says nothing about its voter.
-                time_ms = max(proposed_ms, min(vote.voted_ms, entry.time_ms)) if vote.late else entry.time_ms
+                time_ms = max(proposed_ms, min(vote.voted_ms, self.end_ms)) if vote.late else self.end_ms
                 history.delays_ms.setdefault(voter, time_ms - proposed_ms)
 
     def _apply_tally(self, entry: Entry, tally: Tally) -> ProposalHistory:
@@ -592,7 +595,6 @@ def _is_needed(poll: Poll, voter: str, absent: Sequence[str]) -> bool:
 
 
 def _parse_vote(entry: Entry, value: str) -> VoteValue:
-    try:
-        return VoteValue(value)
-    except ValueError as error:
-        raise ResponseError(f"audit entry {entry.sequence} has an invalid vote value: {value!r:.40}") from error
+    if value not in _VOTE_VALUES:
+        raise ResponseError(f"audit entry {entry.sequence} has an invalid vote value: {value!r:.40}")
+    return _VOTE_VALUES[value]
