@@ -163,7 +163,7 @@ def test_entries_of_ordinary_tool_calls_do_not_make_the_cache_read_the_proposals
     async def watch(_size: int) -> AsyncIterator[object]:
         for event_type in ("charge", "vote", "verdicts", "tally"):
             cache._is_stale.clear()
-            yield SimpleNamespace(event_type=event_type)
+            yield SimpleNamespace(event_type=event_type, proposal_id="prop-0001", data={})
             stale[event_type] = cache._is_stale.is_set()
         raise asyncio.CancelledError
 

@@ -18,7 +18,7 @@ import contextlib
 import logging
 import math
 import time
-from collections.abc import AsyncIterator, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeVar, cast
 
@@ -26,7 +26,7 @@ from msgspec import structs
 
 from replication._util.bounded import remember
 from replication._util.codec import encode
-from replication._util.limits import MAX_PAGE_SIZE
+from replication._util.limits import MAX_PAGE_SIZE, parse_proposal_id
 from replication._util.tasks import keep, wait_at_most
 from replication._util.times import host_time_ms
 from replication.admin.doctor.health import ClusterHealth, assess
@@ -116,6 +116,15 @@ FORBIDDEN_REASONS: Final = frozenset({"VOTE_NOT_ALLOWED", "ROLE_NOT_ALLOWED"})
 CALL_EVENTS: Final = frozenset({AuditEventType.VERDICTS, AuditEventType.CHARGE})
 """The audit entries of ordinary tool calls. They change no proposal, and are most of a busy cluster's entries."""
 
+PROPOSAL_EVENTS: Final = frozenset({"propose", "vote", "approval", "tally", "expired", "execute"})
+"""The audit entries that name the proposals which they change."""
+
+SELF_CONTAINED: Final = (ProposalKind.HOLD, ProposalKind.TERMINATION, ProposalKind.TASK, ProposalKind.CALL)
+"""The kinds of proposal that change the list's rows of no others of these kinds, except through an audit entry."""
+
+ROWS_PER_READ: Final = 20
+"""The number of rows in a list that cost as much as reading one proposal by itself."""
+
 _log = logging.getLogger(__name__)
 
 
@@ -167,6 +176,8 @@ class ConsoleCache:
         self._unverified_at = -math.inf
         """The monotonic time of the latest response that was not verified."""
         self._is_stale = asyncio.Event()
+        self._changed: set[str] = set()
+        """The IDs of the proposals that have changed since the latest refresh began, and "" if any may have."""
         self.was_viewed = asyncio.Event()
         """Whether a user has requested a page since the latest survey."""
         self.forbidden_reason = ""
@@ -233,7 +244,7 @@ class ConsoleCache:
         response: Any = await self.client.read(request)
         if not response.verified:
             self._unverified_at = time.monotonic()
-            self._is_stale.set()
+            self._mark_stale()
             response = await self._vouched_for(request) or response
         return cast("T", response)
 
@@ -283,6 +294,7 @@ class ConsoleCache:
                 call = await self.ask(GetProposalRequest(call.id))
             current = (call if item.id == call.id else item for item in self.open)
             self.open = tuple(item for item in current if not item.decided)
+            self._changed.add(call.id)  # A refresh may have overtaken this read.
         return call
 
     async def with_calls(self, proposals: Sequence[ProposalInfo], *, has_evidence: bool = False) -> list[ProposalInfo]:
@@ -373,18 +385,24 @@ class ConsoleCache:
             await asyncio.sleep(MIN_REFRESH_SECONDS)
         return await self.client.vote(proposal.id, value, reason, digest=proposal.digest, node=voter)
 
+    def _mark_stale(self, proposal_ids: Iterable[str] = ("",)) -> None:
+        self._changed.update(proposal_ids)
+        self._is_stale.set()
+
     async def _watch_audit_log(self) -> None:
         """Mark the cache stale at each committed entry that can change it, reconnecting when the stream ends."""
         while True:
             try:
                 size = (await self.client.audit_head()).audit_size
-                self._is_stale.set()
+                self._mark_stale()
                 async for entry in self.client.watch(size):
-                    if entry.event_type not in CALL_EVENTS:
-                        self._is_stale.set()
+                    if entry.event_type in PROPOSAL_EVENTS:
+                        self._mark_stale(entry.data.get("proposals", [entry.proposal_id]))
+                    elif entry.event_type not in CALL_EVENTS:
+                        self._mark_stale()
             except ReplicationError as error:
                 _log.info("cannot watch the audit log: %s", error)
-                self._is_stale.set()
+                self._mark_stale()
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _refresh_forever(self) -> None:
@@ -402,18 +420,36 @@ class ConsoleCache:
 
     async def _refresh(self) -> None:
         started = time.monotonic()
+        changed, self._changed = self._changed, set()
         await self.read_approvers()  # Every read also updates `epochs`.
         voters = await self.ask(ListVotersRequest())
         self.membership = voters if voters.verified else _membership(self.epochs.latest)
-        request = ListProposalsRequest(ProposalStatus.OPEN, MAX_PAGE_SIZE)
-        pages = [await self.ask(request)]
-        while pages[-1].next and pages[-1].verified:  # One node could invent pages without end.
-            pages.append(await self.ask(structs.replace(request, after=pages[-1].next)))
-        self.open = tuple(item for page in pages for item in page.items)
+        if self.read_error or not await self._update_open(changed):
+            request = ListProposalsRequest(ProposalStatus.OPEN, MAX_PAGE_SIZE)
+            pages = [await self.ask(request)]
+            while pages[-1].next and pages[-1].verified:  # One node could invent pages without end.
+                pages.append(await self.ask(structs.replace(request, after=pages[-1].next)))
+            self.open = tuple(item for page in pages for item in page.items)
         decided = (await self.decisions("", SEARCHED_DECISIONS)).items
         self.recent_decisions = tuple(sorted(decided, key=lambda item: -item.decided_ms))
         self._refreshed_at = started
         self.read_error = ""
+
+    async def _update_open(self, changed: set[str]) -> bool:
+        """Read only some of the open proposals again. Return False if that is not enough, or would save no time."""
+        names = changed | {item.id for item in self.open if item.kind not in SELF_CONTAINED}
+        if "" in names or len(names) * ROWS_PER_READ >= len(self.open):
+            return False
+        current: dict[str, ProposalInfo] = {}
+        for name in names:
+            page = await self.client.read(ListProposalsRequest(None, 1, parse_proposal_id(name) - 1))
+            current |= {item.id: item for item in page.items if item.verified}
+            if name not in current or (name in changed and current[name].kind not in SELF_CONTAINED):
+                return False
+        merged = ({item.id: item for item in self.open} | current).values()
+        in_order = sorted(merged, key=lambda item: (item.kind is ProposalKind.CALL, parse_proposal_id(item.id)))
+        self.open = tuple(item for item in in_order if not item.decided)
+        return True
 
     def _set_read_error(self, error: ReplicationError) -> None:
         _log.info("the cluster is unreachable: %s", error)
@@ -438,7 +474,7 @@ class ConsoleCache:
     def _set_statuses(self, reported: Mapping[str, ClusterStatus]) -> None:
         statuses = {node: status for node, status in reported.items() if _matches_epoch(status, self.epochs.latest)}
         if statuses.keys() != self.statuses.keys() or self.read_error:
-            self._is_stale.set()  # An outage adds no audit entry.
+            self._mark_stale()  # An outage adds no audit entry.
         is_outage = len(reported) < self.epochs.latest.quorum and not self.is_verified(math.inf)
         set_absent(self.client, set(self.voters) - reported.keys() if is_outage else set())
         if self.forbidden_reason and _pins(statuses) != _pins(self.statuses):
