@@ -52,6 +52,6 @@ def test_benchmark_of_executors_prints_a_row_for_each_case_and_handler_and_count
 
 def test_benchmarks_against_another_interpreter_print_ratios() -> None:
     [decisions] = run_benchmark("bench_decisions", "--seconds=0", f"--against={sys.executable}")
-    [commands] = run_benchmark("bench_commands", sys.executable, "--blocks=1")
+    [commands] = run_benchmark("bench_commands", sys.executable, "--proposals=1", "--rows", "repeated", "vote")
     assert decisions.splitlines()[-1].startswith("| Callers: 64 |")
-    assert commands.splitlines()[-1].startswith("| acp audit verify |")
+    assert [row.split()[2].strip(",") for row in commands.splitlines()[2:]] == ["status", "vote"]
