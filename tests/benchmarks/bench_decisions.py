@@ -14,11 +14,12 @@ from __future__ import annotations
 import argparse
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from math import exp, log
 from pathlib import Path
 from statistics import fmean, stdev
+from typing import NamedTuple
 
 from tests.benchmarks.bench_calls import PAGE, interpreter, progress
 from tests.benchmarks.calls import chart
@@ -36,19 +37,27 @@ VOTERS = (4, 7, 13)
 ROUND_TRIP_MS = 30
 WARM_UP_SECONDS = 1
 
-Rounds = dict[tuple[str, int], list[Measurement]]
-"""The measurement of each round, by the engine's title and the number of callers."""
+
+class Load(NamedTuple):
+    """The number of callers, and of their clients. By default they share one client for each node."""
+
+    callers: int
+    clients: int = 0
 
 
-def alternate(running: Sequence[Engine], options: argparse.Namespace) -> Rounds:
-    """Measure the engines in turns, first with one caller and then with many."""
+Rounds = dict[tuple[str, Load], list[Measurement]]
+"""The measurement of each round, by the engine's title and the load."""
+
+
+def alternate(running: Sequence[Engine], loads: Iterable[Load], options: argparse.Namespace) -> Rounds:
+    """Measure the engines in turns under each load."""
     results: Rounds = defaultdict(list)
-    for callers in 1, MANY:
+    for load in loads:
         for engine in running:
-            engines.measure(engine, callers, min(WARM_UP_SECONDS, options.seconds))
+            engines.measure(engine, load.callers, min(WARM_UP_SECONDS, options.seconds), load.clients)
         for number in range(options.rounds):
             for engine in reversed(running) if number % 2 else running:
-                results[engine.title, callers].append(engines.measure(engine, callers, options.seconds))
+                results[engine.title, load].append(engines.measure(engine, load.callers, options.seconds, load.clients))
     return results
 
 
@@ -64,8 +73,8 @@ def measure_page(options: argparse.Namespace) -> None:
         with ExitStack() as stack:
             running = [engines.start_cluster(stack, "Agent Consensus", setting), engines.start_floor(stack, setting)]
             running += [engines.start_etcd(stack, etcd, setting)] if etcd else []
-            for (title, callers), rounds in alternate(running, options).items():
-                totals[title, setting, callers] = Measurement.total(rounds)
+            for (title, load), rounds in alternate(running, [Load(1), Load(MANY)], options).items():
+                totals[title, setting, load.callers] = Measurement.total(rounds)
     titles = [engine.title for engine in running]
 
     def lines(value: Callable[[Measurement], float], delay: int, callers: int = 1) -> list[list[float]]:
@@ -106,17 +115,21 @@ def ratio(after: Sequence[float], before: Sequence[float]) -> str:
 
 def compare_checkouts(options: argparse.Namespace) -> None:
     """Print the ratios between this checkout and another one, each with its own client and four voters."""
+    loads = {"Callers: 1": Load(1), f"Callers: {MANY}": Load(MANY), "Each with its own client": Load(MANY, MANY)}
     with ExitStack() as stack:
         new = engines.start_cluster(stack, "This checkout", Setting(4, 0))
         old = engines.start_cluster(stack, "the other", Setting(4, 0), options.against)
-        rounds = alternate([new, old], options)
+        rounds = alternate([new, old], loads.values(), options)
+        peaks = list(zip(engines.peak_mib(new), engines.peak_mib(old), strict=True))
 
-    def compare(callers: int, value: Callable[[Measurement], float]) -> str:
-        return ratio(*([value(turn) for turn in rounds[engine.title, callers]] for engine in (new, old)))
+    def compare(load: Load, value: Callable[[Measurement], float]) -> str:
+        return ratio(*([value(turn) for turn in rounds[engine.title, load]] for engine in (new, old)))
 
     values = Measurement.cpu_ms, Measurement.median_ms, Measurement.per_second
     header = f"{new.title} / {old.title}", "Total CPU time in ms", "Median latency in ms", "Decisions per second"
-    print(table(header, ([f"Callers: {count}", *(compare(count, value) for value in values)] for count in (1, MANY))))
+    print(table(header, ([name, *(compare(load, value) for value in values)] for name, load in loads.items())))
+    for name, (after, before) in zip(("its own process", "with its policy processes"), peaks, strict=True):
+        print(f"Peak memory of a node in MiB, {name}: {after:.0f} / {before:.0f} = {after / before:.2f}")
 
 
 def main() -> None:

@@ -6,8 +6,9 @@ The voters decide proposals from honest clients while a separate process floods 
 flood, the benchmark prints the decision rate without and with the flood, their ratio, the node's memory growth, and the
 responses that the attacker received.
 
-tests/support/node/floods.py defines the kinds of flood. The defaults are oversized requests, streams, and messages with
-invalid signatures. For a flood from voters, the last f nodes are stopped, and one attacker uses the keys of each.
+tests/support/node/floods.py defines the kinds of flood. The defaults are oversized requests, shared calls, streams, and
+messages with invalid signatures. For a flood from voters, the last f nodes are stopped, and one attacker uses the keys
+of each.
 
 The attacker shares this machine's CPUs with the cluster, at a lower priority. The exit code is 1 if the node's memory
 grew by more than 64 MiB, the node exited, or no proposal was decided.
@@ -31,7 +32,7 @@ from acp_harness.bench import Measurement, measure
 from replication.api.client import ClientConfig
 from replication.consensus.rules import max_byzantine_faults
 
-DEFAULT: Final = ("oversize", "watch", "signatures")
+DEFAULT: Final = ("oversize", "shared", "watch", "signatures")
 CLIENTS: Final = 4
 MAX_GROWTH_BYTES: Final = 64 * 1024 * 1024
 

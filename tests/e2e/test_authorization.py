@@ -27,6 +27,7 @@ pytestmark = pytest.mark.cluster
 READ_ROLES = frozenset({"viewer", "operator", "executor", "admin", "node"})
 CALLS = {
     "replication.v1.VotingService/Propose": {"operator", "admin"},
+    "replication.v1.VotingService/ProposeMany": {"operator", "admin"},
     "replication.v1.VotingService/CastVote": {"operator", "admin"},
     "replication.v1.VotingService/CloseProposal": {"operator", "admin"},
     "replication.v1.VotingService/RecordExecution": {"operator", "admin"},

@@ -17,9 +17,16 @@ from tests.support.real_cluster import DEFAULT_RULES, WAIT_SECONDS, until
 
 from replication import AsyncClient, Client, ClientConfig
 from replication.api.client import transport
+from replication.api.client.proofs import proven_proposal
 from replication.api.client.replies import NodeReply
 from replication.api.convert import to_message
-from replication.api.messages.voting import CastVoteRequest, GetProposalRequest, ProposeRequest
+from replication.api.messages.voting import (
+    CastVoteRequest,
+    GetProposalRequest,
+    ProposeManyRequest,
+    ProposeManyResponse,
+    ProposeRequest,
+)
 from replication.consensus.model import Decision, ProposalStatus
 from replication.errors import (
     ConflictError,
@@ -33,6 +40,7 @@ from replication.errors import (
     UsageError,
     VerificationError,
 )
+from replication.verify import EpochChain
 
 
 @contextmanager
@@ -113,9 +121,10 @@ def test_propose_that_the_first_node_swallows_is_made_by_another(approving_clust
 def test_propose_whose_request_id_the_first_node_squats_is_made_by_another(approving_cluster, lie):
     async def squat(request, honest):
         target, request.target = request.target, "junk"
-        junk = (await honest()).value
+        reply = await honest()
+        junk = reply.proof.certificate.tally.proposal_id if reply.proof else reply.value.id
         request.target = target
-        raise ConflictError("no", reason="REQUEST_ID_REUSED", metadata={"proposal_id": junk.id})
+        raise ConflictError("no", reason="REQUEST_ID_REUSED", metadata={"proposal_id": junk})
 
     lie(ProposeRequest, squat)
     with approving_cluster.client() as client:
@@ -126,7 +135,11 @@ def test_wait_at_a_node_that_never_reports_the_decision_gets_it_from_the_others(
     async def hide(request, honest):
         if request.wait_for_decision:
             await asyncio.Event().wait()
-        return as_open((await honest()).value)
+        reply = await honest()
+        if not reply.is_proof_alone:
+            return as_open(reply.value)
+        epochs = EpochChain(approving_cluster.genesis)
+        return as_open(replace(proven_proposal(reply.proof, epochs), verified=False))
 
     lie(ProposeRequest, hide)
     with approving_cluster.client() as client:
@@ -149,7 +162,7 @@ def test_wait_through_the_only_allowed_node_never_succeeds_without_a_proof(appro
 def test_retry_of_an_executed_proposal_shows_the_receipt_that_the_node_leaves_out(approving_cluster, lie):
     async def replay(_request, honest):
         replies.append(await honest())
-        return next((reply for reply in replies if reply.value.decided), replies[-1])
+        return next((reply for reply in replies if reply.proof), replies[-1])
 
     replies = []
     lie(ProposeRequest, replay)
@@ -197,6 +210,103 @@ def test_request_that_every_voter_refuses_raises_the_refusal(client):
     with Client(client.config) as other, pytest.raises(ConflictError) as reused:
         other.propose("escalate", "another", request_id="used")
     assert reused.value.reason == "REQUEST_ID_REUSED"
+
+
+# ---------------------------------------------------------------------------------------------- concurrent proposals
+
+
+def together(cluster, *proposals, **options):
+    """Make proposals at once through one client, and return each result or error."""
+
+    async def propose():
+        async with AsyncClient.from_directory(cluster.directory, timeout_seconds=WAIT_SECONDS) as client:
+            calls = (client.propose(*proposal, **options) for proposal in proposals)
+            return await asyncio.gather(*calls, return_exceptions=True)
+
+    return asyncio.run(propose())
+
+
+@pytest.fixture
+def sent(monkeypatch):
+    """Return the list of the methods that clients call from now on."""
+    methods, send = [], transport._EndpointChannel.send
+
+    def noting(channel, call, *more):
+        methods.append(call.method)
+        return send(channel, call, *more)
+
+    monkeypatch.setattr(transport._EndpointChannel, "send", noting)
+    return methods
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_concurrent_proposals_share_calls_and_get_their_own_results(approving_cluster, sent, monkeypatch, waits):
+    monkeypatch.setattr(transport, "HEDGE_SECONDS", WAIT_SECONDS)
+    wanted = [("quarantine", f"many-{waits}-{number}", {"n": number}) for number in range(70)]
+    results = together(approving_cluster, *wanted, wait_for_decision=waits)
+    assert [(item.action, item.target, item.evidence) for item in results] == wanted
+    assert all(item.verified and (item.approved or not waits) for item in results)
+    assert sent.count("ProposeMany") == 2
+    assert sent.count("Propose") < 35  # A busy host can commit the last few requests of a call too late.
+    with approving_cluster.client() as client:
+        for item in results[::23]:
+            read = client.get_proposal(item.id)
+            assert replace(read, late_votes=()) == replace(item, late_votes=()) or not item.decided
+
+
+def test_refused_proposal_in_a_shared_call_raises_its_own_error(approving_cluster):
+    large = {"text": "word " * 12_000}
+    wanted = [("escalate", f"large-{number}", large) for number in range(6)]
+    unknown, pattern, *others = together(approving_cluster, ("no-such-action",), ("quarantine", "agent-*"), *wanted)
+    assert (unknown.reason, type(pattern)) == ("UNKNOWN_ACTION", InvalidArgumentError)
+    assert [(item.action, item.target, item.evidence) for item in others] == wanted
+
+
+def test_concurrent_calls_with_one_request_id_make_one_proposal(approving_cluster):
+    results = together(approving_cluster, *[("escalate", "twice", {"n": 1})] * 3, request_id="twice")
+    assert len({item.id for item in results}) == 1
+
+
+def test_shared_wait_for_humans_ends_for_each_caller_with_its_proposal(manual_cluster):
+    results = together(manual_cluster, ("escalate", "a"), ("escalate", "b"), wait_for_decision=True, timeout_seconds=3)
+    assert [type(error) for error in results] == [UndecidedError] * 2
+    assert len({str(error) for error in results}) == 2
+
+
+def test_canceled_proposal_does_not_affect_the_others_of_its_call(approving_cluster, lie):
+    async def scenario():
+        async def cancel_first(_request, honest):
+            calls[0].cancel()
+            return await honest()
+
+        lie(ProposeManyRequest, cancel_first)
+        async with AsyncClient.from_directory(approving_cluster.directory) as client:
+            calls = [asyncio.create_task(client.propose("escalate", name, wait_for_decision=True)) for name in "abc"]
+            assert [item.target for item in await asyncio.gather(*calls[1:])] == ["b", "c"]
+            assert calls[0].cancelled()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("fault", ["swaps", "replays", "garbles", "omits", "stalls", "refuses"])
+def test_proposals_whose_shared_call_a_node_spoils_are_each_made_once(approving_cluster, lie, caplog, fault):
+    async def spoil(_request, honest):
+        if fault == "stalls":
+            await asyncio.Event().wait()
+        if fault == "refuses":
+            raise ConflictError("no")
+        first, second = (await honest()).value.responses
+        spoiled = {"swaps": (second, first), "replays": (first, first), "garbles": (b"\xff", second[:-9] + bytes(9))}
+        return ProposeManyResponse(spoiled.get(fault, ()))
+
+    lie(ProposeManyRequest, spoil)
+    wanted = [("quarantine", f"spoiled-{fault}-{number}", {"n": number}) for number in range(2)]
+    results = together(approving_cluster, *wanted, wait_for_decision=True)
+    assert [(item.action, item.target, item.evidence) for item in results] == wanted
+    assert all(item.verified and item.approved for item in results)
+    assert ("node-1" in caplog.text) == (fault in ("swaps", "replays", "garbles"))
+    with approving_cluster.client() as client:
+        assert sum(item.target.startswith(f"spoiled-{fault}-") for item in client.list_proposals()) == 2
 
 
 # ------------------------------------------------------------------------------------------------ nodes in trouble

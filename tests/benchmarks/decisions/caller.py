@@ -48,11 +48,12 @@ async def put(method: Any, _caller: int) -> None:
     await method(PUT, wait_for_ready=True, timeout=START_SECONDS)
 
 
-async def connect(stack: AsyncExitStack, kind: str, places: list[str]) -> list[Decide]:
-    """Return a function for each node that accepts requests."""
+async def connect(stack: AsyncExitStack, kind: str, places: list[str], count: int = 0) -> list[Decide]:
+    """Return a function for each node that accepts requests, or for each of `count` clients of a cluster."""
     if kind == "cluster":
         config = ClientConfig.from_directory(Path(places[0]))
-        clients = (AsyncClient(config.starting_at(index)) for index in range(len(config.endpoints)))
+        nodes = len(config.endpoints)
+        clients = (AsyncClient(config.starting_at(index % nodes)) for index in range(count or nodes))
         return [partial(quarantine, await stack.enter_async_context(client)) for client in clients]
     path = "/etcdserverpb.KV/Put" if kind == "etcd" else "/Floor/Propose"
     channels = (grpc.aio.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) for address in places)
@@ -79,10 +80,12 @@ async def run(nodes: list[Decide], callers: int, seconds: float) -> tuple[list[f
 
 async def serve(kind: str, *places: str) -> None:
     async with AsyncExitStack() as stack:
-        nodes = await connect(stack, kind, list(places))
+        nodes = {0: await connect(stack, kind, list(places))}
         while line := await asyncio.to_thread(sys.stdin.readline):
             _, arguments = json.loads(line)
-            print(json.dumps(await run(nodes, **arguments)), flush=True)
+            if (clients := arguments.pop("clients", 0)) not in nodes:
+                nodes[clients] = await connect(stack, kind, list(places), clients)
+            print(json.dumps(await run(nodes[clients], **arguments)), flush=True)
 
 
 if __name__ == "__main__":

@@ -6,10 +6,11 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from contextlib import ExitStack
+from pathlib import Path
 from typing import NamedTuple
 
 import tomlkit
-from tests.benchmarks.calls.engines import Engine, Measurement, init_cluster
+from tests.benchmarks.calls.engines import Engine, Measurement, descendants, init_cluster
 from tests.benchmarks.decisions import caller, floor
 
 from replication.admin.enrollment.addresses import pick_free_ports
@@ -22,13 +23,26 @@ class Setting(NamedTuple):
     round_trip_ms: int
 
 
-def measure(engine: Engine, callers: int, seconds: float) -> Measurement:
-    """Run one turn. The CPU time includes the nodes' background work meanwhile, but not the relay's."""
+def measure(engine: Engine, callers: int, seconds: float, clients: int = 0) -> Measurement:
+    """Run one turn. The CPU time includes the nodes' background work meanwhile, but not the relay's.
+
+    The callers share one client for each node, unless `clients` gives another number.
+    """
     before = engine.meter.read()
-    latencies, elapsed = engine.command("run", callers=callers, seconds=seconds)
+    latencies, elapsed = engine.command("run", callers=callers, seconds=seconds, clients=clients)
     return Measurement(
         latencies, elapsed, {role: used - before.get(role, 0) for role, used in engine.meter.read().items()}
     )
+
+
+def peak_mib(engine: Engine) -> tuple[float, float]:
+    """Return the highest peak memory of a node's own process, and of a node together with its policy processes."""
+
+    def peak(pid: int) -> float:
+        return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+    nodes = engine.meter._pids["node"]
+    return max(map(peak, nodes)), max(sum(map(peak, (pid, *descendants(pid)))) for pid in nodes)
 
 
 def _distant(engine: Engine, ports: Sequence[int | str], setting: Setting) -> list[str]:

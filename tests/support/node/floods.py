@@ -141,7 +141,7 @@ def key_of(node_dir: Path) -> SigningKey:
     return SigningKey.load(node_dir / "keys" / "signing.pem")
 
 
-async def calls(attacker: Attacker, path: str, body: bytes, role: str = "operator") -> None:
+async def calls(attacker: Attacker, path: str, body: bytes, role: str = "operator", workers: int = CONCURRENCY) -> None:
     """Repeat one call indefinitely from several concurrent workers."""
     async with attacker.channel(role) as channel:
         call: Any = channel.unary_unary(path)
@@ -150,7 +150,7 @@ async def calls(attacker: Attacker, path: str, body: bytes, role: str = "operato
             while True:
                 await attacker.note(call(body, timeout=10))
 
-        await asyncio.gather(*(worker() for _ in range(CONCURRENCY)))
+        await asyncio.gather(*(worker() for _ in range(workers)))
 
 
 async def oversize(attacker: Attacker) -> None:
@@ -187,6 +187,19 @@ async def evidence(attacker: Attacker) -> None:
     text = EXPENSIVE_JSON["of large numbers"](EVIDENCE_SIZE_BYTES).decode()
     request = voting_pb2.ProposeRequest(request_id="dear", action="unheard-of", evidence_json=text)
     await calls(attacker, f"{VOTING}Propose", request.SerializeToString())
+
+
+async def shared(attacker: Attacker) -> None:
+    """Send full shared calls: of retries, which use no quota, of rejected proposals, and of expensive evidence."""
+    text = EXPENSIVE_JSON["of large numbers"](EVIDENCE_SIZE_BYTES // 20).decode()
+    retry = voting_pb2.ProposeRequest(request_id=f"flood-{os.getpid()}", action="escalate")
+    dear = voting_pb2.ProposeRequest(request_id=f"dear-{os.getpid()}", action="escalate", evidence_json=text)
+    rejected = voting_pb2.ProposeRequest(request_id="rejected", action="unheard-of")
+    mixes = [retry] * 64, [retry] + [rejected] * 63, [dear] * 64
+    bodies = (voting_pb2.ProposeManyRequest(requests=[item.SerializeToString() for item in mix]) for mix in mixes)
+    await asyncio.gather(
+        *(calls(attacker, f"{VOTING}ProposeMany", body.SerializeToString(), workers=4) for body in bodies)
+    )
 
 
 async def watch(attacker: Attacker) -> None:
@@ -514,7 +527,7 @@ def in_streams(bodies: Callable[[Attacker], AsyncIterator[bytes]]) -> Callable[[
 
 STREAMS: Final = (signatures, views, names, garbage, witnesses, empties, table)
 CALLS: Final = (
-    *(oversize, malformed, propose, evidence, watch, strangers, handshakes, anonymous),
+    *(oversize, malformed, propose, evidence, shared, watch, strangers, handshakes, anonymous),
     *(idle, pages, dropped, unread, incomplete, fetch),
 )
 FLOODS: Final[dict[str, Callable[[Attacker], Awaitable[object]]]] = {

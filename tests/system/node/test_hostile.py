@@ -46,6 +46,7 @@ EXPECTED_RESPONSES: dict[str, tuple[set[str], set[str]]] = {
     "malformed": ({"INVALID_ARGUMENT", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
     "propose": ({"OK", "INVALID_ARGUMENT", "DEADLINE_EXCEEDED", "REFUSED_STREAM"}, {"OK", "INVALID_ARGUMENT"}),
     "evidence": ({"INVALID_ARGUMENT", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"INVALID_ARGUMENT"}),
+    "shared": ({"OK", "RESOURCE_EXHAUSTED", "DEADLINE_EXCEEDED"}, {"OK"}),
     "watch": ({"STREAM", "RESOURCE_EXHAUSTED", "CANCELLED", "UNAVAILABLE"}, {"STREAM", "RESOURCE_EXHAUSTED"}),
     "strangers": ({"OPENED", "CLOSED_BY_NODE"}, {"OPENED"}),
     "handshakes": ({"OPENED", "CLOSED_BY_NODE"}, {"OPENED"}),

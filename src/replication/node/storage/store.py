@@ -50,7 +50,7 @@ from replication.protocol.verify.epochs import EpochProof
 SNAPSHOT_BLOCKS: Final = 256
 """The maximum number of blocks between two snapshots, and therefore the maximum that startup replays."""
 
-SNAPSHOT_ENTRIES: Final = 16_384
+SNAPSHOT_ENTRIES: Final = 2_048
 """The number of audit entries between two snapshots. Startup replays at most this many entries plus one block."""
 
 

@@ -71,3 +71,17 @@ def test_proof_with_the_explanations_of_another_call_is_refused():
     forged = replace(proof_of(builder.store, 1), excerpts=builder.store.disclosures.get(2))
     with pytest.raises(VerificationError):
         proven_proposal(forged, epoch_chain_of(builder.store))
+
+
+def test_commit_certificate_is_verified_once_and_a_changed_copy_again(store, monkeypatch):
+    epochs, commit = epoch_chain_of(store), proof_of(store, 1).certificate.commit
+    checked = []
+    check_quorum = epochs.check_quorum
+    monkeypatch.setattr(epochs, "check_quorum", lambda *given: checked.append(given) or check_quorum(*given))
+    for _ in range(3):
+        epochs.check_commit(proof_of(store, 1).certificate.commit)
+    assert len(checked) == 1
+    forged = replace(commit, signatures=dict.fromkeys(commit.signatures, bytes(64)))
+    for _ in range(2):
+        with pytest.raises(VerificationError, match="does not verify"):
+            epochs.check_commit(forged)
