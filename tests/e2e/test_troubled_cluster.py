@@ -288,6 +288,29 @@ def test_canceled_proposal_does_not_affect_the_others_of_its_call(approving_clus
     asyncio.run(scenario())
 
 
+def test_shared_call_ends_when_all_its_proposals_are_canceled(approving_cluster, lie):
+    async def scenario():
+        ended = asyncio.Event()
+
+        async def cancel_all(_request, _honest):
+            calls.cancel()
+            try:
+                await asyncio.Event().wait()
+            finally:
+                ended.set()
+
+        lie(ProposeManyRequest, cancel_all)
+        async with AsyncClient.from_directory(approving_cluster.directory) as client:
+            calls = asyncio.gather(*(client.propose("escalate", name) for name in "ab"))
+            with pytest.raises(asyncio.CancelledError):
+                await calls
+            for _ in range(20):  # The client's patience would end the call much later.
+                await asyncio.sleep(0)
+            assert ended.is_set()
+
+    asyncio.run(scenario())
+
+
 @pytest.mark.parametrize("fault", ["swaps", "replays", "garbles", "omits", "stalls", "refuses"])
 def test_proposals_whose_shared_call_a_node_spoils_are_each_made_once(approving_cluster, lie, caplog, fault):
     async def spoil(_request, honest):

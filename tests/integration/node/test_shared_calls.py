@@ -144,16 +144,24 @@ def test_each_request_of_a_canceled_call_counts_as_abandoned(monkeypatch):
     run(scenario)
 
 
-def test_rejections_delay_the_next_call(monkeypatch):
-    monkeypatch.setattr(quotas, "REJECTION_BURST", 13)
+def test_caller_over_the_limit_on_rejections_must_send_its_requests_singly(monkeypatch):
+    monkeypatch.setattr(quotas, "REJECTIONS_PER_SECOND", 1)
+    monkeypatch.setattr(quotas, "REJECTION_BURST", 40)
 
     async def scenario(node):
-        began = time.monotonic()
-        await node.send("accepted", *["refuse"] * 43)
-        await node.send("accepted")
-        assert time.monotonic() - began >= 30 / quotas.REJECTIONS_PER_SECOND
+        for _ in range(2):
+            assert (await node.send("accepted", *["refuse"] * 30))[0] == "accepted"
+        assert await node.send("accepted", "accepted") == ["", ""]
 
     run(scenario)
+
+
+def test_instant_response_waits_longer_for_the_others_where_blocks_are_slow():
+    async def answer(request):
+        await asyncio.sleep(0 if request == b"retry" else 3 * shared_calls.LINGER_SECONDS)
+        return request
+
+    assert asyncio.run(shared_calls.answer_together(answer, [b"retry", b"new"], 60)) == (b"retry", b"new")
 
 
 def test_cpu_time_of_the_requests_counts_against_the_callers_share(monkeypatch):

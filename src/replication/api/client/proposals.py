@@ -23,7 +23,7 @@ from replication.api.client.reads import Reader, ReadSeries, doubted, time_left
 from replication.api.client.replies import CallTurn, NodeReply
 from replication.api.client.salts import retry_id
 from replication.api.client.shared_calls import SharedCalls
-from replication.api.client.transport import HEDGE_SECONDS, Transport, require_timeout
+from replication.api.client.transport import Transport, require_timeout
 from replication.api.descriptions import ProposalProof
 from replication.api.heights import HEIGHTS_VERSION, PROOF_ALONE, PROOF_BESIDE
 from replication.api.incidents import answers, is_outdated, is_superseded_report
@@ -158,14 +158,12 @@ class Proposals:
         ):
             return proposal
         if not request.wait_for_decision or self._epochs is None:
-            # A node that has left a shared call unanswered has used up a part of the client's patience.
-            spent = time.monotonic() - began
-            turn = CallTurn(share=max(1 - spent / HEDGE_SECONDS, 0.1))
-            return (await self._submit(request, seconds, node, start, turn, spent=spent))[0]
+            turn = CallTurn(voter=shared.voter, share=0.1 if shared.is_stalled else 1.0) if shared else CallTurn()
+            return (await self._submit(request, seconds, node, start, turn, spent=time.monotonic() - began))[0]
         deadline = began + seconds if is_timed else math.inf
         # A node that waits for votes is as silent as a frozen one. It gets half of the usual patience for a call that
         # waits, which mostly suffices, and the other half for one that it can answer at once.
-        voter = shared.voter if shared else node or (await self._transport.voters_by_preference(0))[0]
+        voter = (shared and shared.voter) or node or (await self._transport.voters_by_preference(0))[0]
         turn = CallTurn(voter=voter, share=0.5)
         if is_quick and not shared:
             waiting = self._submit(request, seconds, node, start, turn, waits=True)

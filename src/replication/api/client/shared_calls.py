@@ -10,7 +10,6 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from replication._util.tasks import keep
 from replication.api.client.failover import within_patience
 from replication.api.client.replies import CallTerms, CallTurn, NodeReply
 from replication.api.client.transport import Transport, has_call_id
@@ -27,10 +26,17 @@ _PROPOSE: Final = CALLS[ProposeRequest]
 
 
 class SharedReply(NamedTuple):
-    """The outcome of a shared call to `voter` for one request. `reply` is None if the request must be sent again."""
+    """The outcome of a shared call for one request.
+
+    Attributes:
+        voter: The voter that may have the request, or "" if the call has failed.
+        reply: The voter's reply, or None if the request must be sent again.
+        is_stalled: Whether the voter has used up the client's patience.
+    """
 
     voter: str
     reply: NodeReply | None
+    is_stalled: bool
 
 
 class _Member(NamedTuple):
@@ -46,7 +52,7 @@ class SharedCalls:
         self._transport = transport
         self._waiting: dict[tuple[str | None, bool], list[_Member]] = {}
         """The proposals of this iteration, by their `node` and by whether they wait for the decision."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._calls: dict[asyncio.Task[None], list[_Member]] = {}
 
     async def send(self, request: ProposeRequest, seconds: float, node: str | None) -> SharedReply | None:
         """Send a proposal together with others. If there are none, send nothing and return None."""
@@ -58,7 +64,13 @@ class SharedCalls:
             loop.call_soon(self._depart)
         member = _Member(request, seconds, loop.create_future())
         self._waiting.setdefault((node, request.wait_for_decision), []).append(member)
-        return await member.outcome
+        try:
+            return await member.outcome
+        except asyncio.CancelledError:
+            for call, members in self._calls.items():
+                if all(other.outcome.cancelled() for other in members):
+                    call.cancel()
+            raise
 
     def _depart(self) -> None:
         waiting, self._waiting = self._waiting, {}
@@ -70,9 +82,10 @@ class SharedCalls:
                     if size < MAX_SHARED_BYTES:
                         encoded.append(to_message(member.request, _PROPOSE.request_message).SerializeToString())
                         size += len(encoded[-1])
-                call = self._call(members[: len(encoded)], ProposeManyRequest(tuple(encoded)), node)
-                keep(self._tasks, asyncio.create_task(call))
-                del members[: len(encoded)]
+                taken, members = members[: len(encoded)], members[len(encoded) :]
+                call = asyncio.create_task(self._call(taken, ProposeManyRequest(tuple(encoded)), node))
+                self._calls[call] = taken
+                call.add_done_callback(self._calls.pop)
             for member in members:
                 member.outcome.set_result(None)
 
@@ -80,14 +93,15 @@ class SharedCalls:
         transport = self._transport
         seconds = min(member.seconds for member in members)
         turn = CallTurn(is_brief=True, share=0.5 if members[0].request.wait_for_decision else 1.0)
-        responses: dict[int, bytes] = {}
+        voter, is_stalled, responses = "", False, dict[int, bytes]()
         try:
             with suppress(ReplicationError):
                 sending = transport.reply(request, seconds, node, CallTerms(transport.height, PROOF_ALONE), turn)
-                if reply := await within_patience(transport, sending, turn, seconds / 2):
-                    responses = dict(enumerate(reply.value.responses))
+                reply = await within_patience(transport, sending, turn, seconds / 2)
+                responses = dict(enumerate(reply.value.responses)) if reply else {}
+                voter, is_stalled = turn.voter, reply is None
         finally:
             for index, member in enumerate(members):
                 if not member.outcome.done():
-                    own = NodeReply(turn.voter, _PROPOSE, responses[index]) if responses.get(index) else None
-                    member.outcome.set_result(SharedReply(turn.voter, own))
+                    own = NodeReply(voter, _PROPOSE, responses[index]) if responses.get(index) else None
+                    member.outcome.set_result(SharedReply(voter, own, is_stalled))

@@ -35,6 +35,11 @@ class LogProgress:
         """The height of the last stored block."""
         return self._driver.stored.height
 
+    @property
+    def block_seconds(self) -> float:
+        """The time that the last block took from its proposal to its commit."""
+        return self._driver.core.replica.pacemaker.last_block_ms / 1000
+
     async def attest(self, min_height: int, *, is_read: bool) -> int:
         """Wait until the node can answer a request, and return its `Heights.attested`.
 

@@ -275,10 +275,13 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):
         async def respond(request: ProposeManyRequest, context: Context) -> Message:
             self._calls.take(caller_of(context), context, len(request.requests) - 1)
             self._limit_abandoned_calls(call.path, context, len(request.requests) - 1)
-            # A rejection must not delay the other requests of its call, so the next call waits instead.
-            if seconds := self._rejections.reserve(CALLER.get().name, time.monotonic(), 0):
-                await asyncio.sleep(seconds)
-            responses = await answer_together(partial(answer, context), request.requests)
+            # Over the limit on rejections, the requests must come singly, so that only the rejected ones are delayed.
+            if self._rejections.is_exhausted(CALLER.get().name, time.monotonic()):
+                await self._cpu_limiter.throttle(quotas.CALL_MS)
+                responses = (b"",) * len(request.requests)
+            else:
+                block_seconds = self.progress.block_seconds if self.progress else 0.0
+                responses = await answer_together(partial(answer, context), request.requests, block_seconds)
             return to_message(ProposeManyResponse(responses), call.response_message)
 
         return grpc.unary_unary_rpc_method_handler(

@@ -103,7 +103,7 @@ class ActivePolicy:
         return digests({source.name_of(file): _as_digested(file, content) for file, content in source.declared.items()})
 
     async def start(self) -> None:
-        """Load the policy in the workers for permits. Rules about proposals get a worker once a proposal needs one.
+        """Load the policy in its workers. Cheap rules about proposals get a worker only once a proposal needs one.
 
         Raises:
             PolicyError: The policy cannot be loaded.
@@ -115,7 +115,7 @@ class ActivePolicy:
         # Voters may differ in their voter function, so they also report a digest of everything else. It must be taken
         # now, before the function's modules are imported.
         shared_digest = self._digest()
-        if self.proposal_worker is not None and self.has_function:
+        if self.proposal_worker is not None and (self.has_function or (self.rules and not self.rules.is_cheap)):
             await self.proposal_worker.start()
         self._info = self._describe(shared_digest)
 

@@ -48,6 +48,7 @@ class ProposalRules:
 
     Attributes:
         conditions: The location and the condition of each rule, in order.
+        is_cheap: Whether a node may evaluate the rules in its own process.
 
     Raises:
         PolicyError: A condition is invalid, or names an action or a target that no proposal can have.
@@ -66,11 +67,11 @@ class ProposalRules:
                 raise file.error(keys, problem)
         self._variables = {name for _, when in self.conditions for name in when.variables}
         length = sum(len(when.source) for _, when in self.conditions)
-        self._is_cheap = length <= INLINE_RULE_CHARACTERS and all(when.is_linear for _, when in self.conditions)
+        self.is_cheap = length <= INLINE_RULE_CHARACTERS and all(when.is_linear for _, when in self.conditions)
 
     def evaluate_inline(self, proposal: ProposalInput) -> Evaluation | None:
         """Evaluate a proposal whose evidence is still JSON, or return None if that could keep a node's process busy."""
-        if not self._is_cheap or len(encoded := json.encode(proposal)) > INLINE_INPUT_BYTES:
+        if not self.is_cheap or len(encoded := json.encode(proposal)) > INLINE_INPUT_BYTES:
             return None
         return self.evaluate(_INPUT.decode(encoded))
 
