@@ -24,7 +24,8 @@ TARGET_FORM: Final = "1 to 256 printable ASCII characters, without blanks at eit
 """The description of a valid target, for error messages."""
 
 
-_TARGET: Final = re.compile(r"[!-~](?:[ -~]{0,254}[!-~])?")
+_MAX_LENGTH: Final = 256
+_TARGET: Final = re.compile(rf"[!-~](?:[ -~]{{0,{_MAX_LENGTH - 2}}}[!-~])?")
 
 MAX_PARTS: Final = 8
 """The maximum number of parts in an agent name, which bounds the lookups of one gate check."""
@@ -77,13 +78,14 @@ def is_target(text: object) -> bool:
 
 def is_agent(name: str) -> bool:
     """Return whether `name` is a valid agent name. If it is, so is every ancestor except `*`."""
-    return is_target(name) and _has_legal_parts(name)
+    return isinstance(name, str) and len(name) <= _MAX_LENGTH and _is_short_agent(name)
 
 
 @lru_cache(maxsize=1024)  # every tool call checks the name several times
-def _has_legal_parts(name: str) -> bool:
+def _is_short_agent(name: str) -> bool:
     parts = name.split("/")
-    return len(parts) <= MAX_PARTS and all(part == part.strip() and part not in _RESERVED_PARTS for part in parts)
+    is_legal = len(parts) <= MAX_PARTS and all(part == part.strip() and part not in _RESERVED_PARTS for part in parts)
+    return is_legal and is_target(name)
 
 
 def is_family(name: str) -> bool:

@@ -46,16 +46,17 @@ class Account:
         Returns:
             The function that frees the slot. Calling it again has no effect.
         """
+        slot = object()  # As its own key, `release` would be a cycle that only the garbage collector frees.
 
         def release() -> None:
-            self._slots.pop(release, None)
+            self._slots.pop(slot, None)
             self._slot_freed.set()
 
         async with self._slot_queue:
             while not self._voters_have_room(size):
                 self._slot_freed.clear()
                 await self._slot_freed.wait()
-            self._slots[release] = size
+            self._slots[slot] = size
         return release
 
     def _voters_have_room(self, size: int) -> bool:
