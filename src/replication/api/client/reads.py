@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import AsyncGenerator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from replication.api.client.replies import CallTerms, CallTurn, NodeReply
 from replication.api.client.transport import Transport, call_scope, require_timeout
 from replication.api.messages.audit import GetHeadRequest, ListEntriesRequest
 from replication.errors import DeadlineExceededError, RemoteError, ReplicationError, ResponseError, UsageError
+from replication.protocol.schema.epochs import Epoch
 from replication.protocol.verify.epochs import EpochChain
 
 FIRST_PAUSE_SECONDS: Final = 0.02
@@ -43,11 +45,18 @@ class ReadSeries:
 
     Attributes:
         floor: The height from which replies count, once a quorum has attested it.
-        voters: The voters to ask first.
+        seconds: How long each voter took for its latest reply. It is infinite while there is none, or a false one.
     """
 
     floor: int | None = None
-    voters: Sequence[str] = ()
+    seconds: dict[str, float] = field(default_factory=dict)
+
+    def first_voters(self, epoch: Epoch) -> Sequence[str]:
+        """Return the voters to ask first. A long list moves on to others when a node limits the client's CPU time."""
+        known = [voter for voter in epoch.ids if self.seconds.get(voter, math.inf) < math.inf]
+        if self.floor is None or len(known) <= epoch.max_faulty:
+            return epoch.ids
+        return sorted(known, key=self.seconds.__getitem__)[: epoch.max_faulty + 1]
 
 
 class Reader:
@@ -151,13 +160,13 @@ class Reader:
         def ask(voters: Sequence[str]) -> None:
             for voter in voters:
                 if voter not in pending.values():
-                    pending[self._start(voter, request, deadline)] = voter
+                    pending[self._start(voter, request, deadline, series)] = voter
 
         now = started = time.monotonic()
         give_up_at = started + (SHORT_GRACE_SECONDS if self._absent else GRACE_SECONDS)
         pause = FIRST_PAUSE_SECONDS
         round_at = started + MAX_PAUSE_SECONDS
-        ask([voter for voter in series.voters if voter in epoch] or epoch.ids)
+        ask(series.first_voters(epoch))
         while now < deadline:
             for task in await _first_done(pending, min(round_at, deadline) - now):
                 voter = pending.pop(task)
@@ -168,12 +177,14 @@ class Reader:
                     failed.discard(voter)
                 except ReplicationError as error:
                     failed.add(voter)
+                    series.seconds[voter] = math.inf
                     if isinstance(error, ResponseError):
                         self._transport.avoid(voter, str(error))
             if epochs.latest is not epoch:
                 return None
             result = comparison.result()
             for voter in sorted(comparison.dissenters):
+                series.seconds[voter] = math.inf
                 self._transport.avoid(voter, "its answer contradicts what the other voters report for the same block")
             if result is not None:
                 self._absent.clear()
@@ -183,8 +194,6 @@ class Reader:
                     self._transport.height = 0
                 self._transport.has_seen(comparison.height)
                 series.floor = comparison.floor
-                series.voters = [name for name in comparison.voters if name not in comparison.dissenters]
-                series.voters = () if series.floor is None else series.voters[: epoch.max_faulty + 1]
                 return result, True
             now = time.monotonic()
             awaited = set(epoch.ids) - failed - self._absent - set(comparison.voters)
@@ -214,11 +223,13 @@ class Reader:
             )
         return None if answer is None else (answer, False)
 
-    def _start(self, voter: str, request: Any, deadline: float) -> asyncio.Task[NodeReply]:
+    def _start(self, voter: str, request: Any, deadline: float, series: ReadSeries) -> asyncio.Task[NodeReply]:
         async def call() -> NodeReply:
+            started, series.seconds[voter] = time.monotonic(), math.inf
             reply = await self._transport.reply(
                 request, time_left(deadline), voter, _TESTIMONY, CallTurn(is_brief=True)
             )
+            series.seconds[voter] = time.monotonic() - started
             self._absent.discard(voter)
             return reply
 

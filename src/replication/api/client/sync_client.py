@@ -11,9 +11,9 @@ from concurrent.futures import CancelledError, Future
 from contextlib import closing
 from itertools import chain
 from pathlib import Path
-from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar, Unpack
+from typing import Any, Concatenate, Final, ParamSpec, Self, TypeVar
 
-from replication.api.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient, CallOptions
+from replication.api.client.async_client import DEFAULT_TIMEOUT_SECONDS, AsyncClient
 from replication.api.client.config import ClientConfig, Endpoint
 from replication.api.client.listings import AsyncListing, Listing
 from replication.api.client.transport import require_own_process
@@ -47,6 +47,19 @@ def _iterating(
     @functools.wraps(method)
     def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return client._iterate(method(client._client, *args, **kwargs))
+
+    return call  # type: ignore[return-value]  # Only the name of the first parameter differs.
+
+
+def _batched(
+    method: Callable[Concatenate[AsyncClient, P], AsyncIterator[T]],
+    batches: Callable[Concatenate[AsyncClient, P], AsyncIterator[Iterable[T]]],
+) -> Callable[Concatenate[Client, P], Iterator[T]]:
+    """Wrap an iterator method as `_iterating` does, given another one that yields the same items in batches."""
+
+    @functools.wraps(method)
+    def call(client: Client, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
+        return client._unbatched(batches(client._client, *args, **kwargs))
 
     return call  # type: ignore[return-value]  # Only the name of the first parameter differs.
 
@@ -184,6 +197,7 @@ class Client:
     limits = _blocking(AsyncClient.limits)
     audit_head = _blocking(AsyncClient.audit_head)
     verify_chain = _blocking(AsyncClient.verify_chain)
+    export_chain = _batched(AsyncClient.export_chain, AsyncClient._export_batches)
     voters = _blocking(AsyncClient.voters)
     call_confirmed = _blocking(AsyncClient.call_confirmed)
     approvers = _blocking(AsyncClient.approvers)
@@ -192,11 +206,6 @@ class Client:
     failed_votes = _blocking(AsyncClient.failed_votes)
     endpoint_of = _blocking(AsyncClient.endpoint_of)
     survey = _blocking(AsyncClient.survey)
-
-    @functools.wraps(AsyncClient.export_chain)
-    def export_chain(self, **options: Unpack[CallOptions]) -> Iterator[str]:
-        """See `AsyncClient.export_chain`."""
-        return self._unbatched(self._client._export_batches(**options))
 
     def close(self) -> None:
         """Close the connections and stop the background thread. Calling this method again has no effect."""
