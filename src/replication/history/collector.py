@@ -57,18 +57,17 @@ class CollectedEntries(ScratchDatabase):
 
     def add(self, entries: Iterable[Entry], epoch: int, evidence: Mapping[str, dict[str, Any] | None]) -> None:
         """Add entries of one epoch, and the evidence of their proposals by proposal ID."""
+        rows = []
         for entry in entries:
             if self.size and entry.sequence >= self.size:
                 break
             names = entry.data.proposals if isinstance(entry.data, CommittedBallot) else [entry.proposal_id]
             oldest = min(map(_number, filter(None, names)), default=None)
             opened = oldest if entry.event_type == AuditEventType.PROPOSE else None
-            row = entry.sequence, entry.line, epoch, not self.size, oldest, opened
-            self.connection.execute("INSERT OR IGNORE INTO entries VALUES (?, ?, ?, ?, ?, ?, NULL)", row)
-        for proposal_id, value in evidence.items():
-            if value is not None:
-                statement = "UPDATE entries SET evidence = ? WHERE opened = ?"
-                self.connection.execute(statement, (json.encode(value), _number(proposal_id)))
+            rows.append((entry.sequence, entry.line, epoch, not self.size, oldest, opened))
+        self.connection.executemany("INSERT OR IGNORE INTO entries VALUES (?, ?, ?, ?, ?, ?, NULL)", rows)
+        disclosed = ((json.encode(value), _number(name)) for name, value in evidence.items() if value is not None)
+        self.connection.executemany("UPDATE entries SET evidence = ? WHERE opened = ?", disclosed)
 
     def add_block(self, block: ExportedBlock) -> None:
         """Add the entries of a block, and the evidence that matches their salted digests."""

@@ -20,6 +20,7 @@ WHOLE = (
     "proposal list --open",
     "proposal list --unconfirmed",
     "proposal list --search refund",
+    "proposal list --agent {past.target}",  # The command filters the whole list.
     "proposal list --format csv",
     "grants",
     "audit verify",
@@ -30,13 +31,13 @@ WHOLE = (
     "audit report --from {export} --json",
     "verify {export}",
     "policy test {policy} --from-cluster --last {size}",
+    "policy test {policy} --from-cluster",  # It replays 100 proposals, but lists and counts all.
     "node backup {file} --node-dir {node} --data-only",
 )
 SINGLE = (
     "status",
     "doctor",
     "show {past.id}",
-    "proposal list --agent {past.target}",
     "proposal certificate {past.id}",
     "verify {certificate}",
     "agents",
@@ -45,7 +46,6 @@ SINGLE = (
     "supervise --agent {name} -- true",
     "permits",
     "audit log --limit 20",
-    "policy test {policy} --from-cluster",
     "policy limits",
     "node health --node-dir {node}",
     "admin voters list",
@@ -56,7 +56,7 @@ SINGLE = (
     "approve {call} --node node-1 --yes",
     "deny {call} --node node-1 --yes",
     "proposal close {open}",
-    "proposal receipt {approved} --outcome succeeded --yes",
+    "proposal receipt {approved} --outcome succeeded --detail done --yes",
     "grants --revoke {granted} --node node-1",
     "policy reload --policy {policy}",
     "admin voters reweight node-2 2",

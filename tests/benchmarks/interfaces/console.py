@@ -37,6 +37,9 @@ PAGES = {
 }
 """Each page with a text that it must show, so that an error cannot look fast."""
 
+WHOLE = ("/audit/decisions.csv", "/search", "/grants")
+"""The pages that have or check every proposal, or every grant of these histories."""
+
 FORMS = {
     "/": {"calls": "{call}", "vote": "approve"},
     "/proposals/{open}": {"vote": "approve"},
@@ -83,7 +86,7 @@ def operation(method: str, template: str, prepare: Callable[[str, Site], Callabl
     path = template.partition("?")[0]
     [route] = {route for _, route in ROUTES if compile_path(route)[0].match(path)}
     name = f"console {method} {template}"
-    return Operation(f"console {method} {route}", name, partial(prepare, template), path.endswith(".csv"))
+    return Operation(f"console {method} {route}", name, partial(prepare, template), path in WHOLE)
 
 
 INTERFACE = Interface(
