@@ -123,4 +123,4 @@ def _log_lines(store: Store, base: int, last: int) -> Iterator[bytes]:
 
 
 def _vote(ballot: SignedBallot, digest: str) -> InclusionProof[Vote]:
-    return ballot.inclusion_proof(next(index for index, vote in enumerate(ballot.votes) if vote.proposal == digest))
+    return ballot.inclusion_proof(ballot.positions[digest])
