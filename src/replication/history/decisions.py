@@ -22,7 +22,7 @@ class VerifiedDecision:
     report: CertificateReport
 
     @classmethod
-    def of(cls, certificate: str, known: EpochChain) -> VerifiedDecision:
-        """Verify a decision certificate like `verify_certificate`."""
-        report = verify_certificate(certificate, known.genesis, known)
+    def of(cls, certificate: str, known: EpochChain, report: CertificateReport | None = None) -> VerifiedDecision:
+        """Verify a decision certificate like `verify_certificate`, unless `report` is the result of doing so."""
+        report = report or verify_certificate(certificate, known.genesis, known)
         return cls(read(certificate.encode(), DecisionCertificate).proposal.item, report)

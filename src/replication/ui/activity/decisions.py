@@ -89,7 +89,7 @@ async def _fetch_decision(client: AsyncClient, tally: EntryInfo) -> VerifiedDeci
         certificate = await client.certificate(tally.proposal_id)
     except (NotFoundError, ResponseError, VerificationError) as error:  # It may have been archived just now.
         raise UnavailableError(problem) from error
-    decision = VerifiedDecision.of(certificate.text, client.epoch_chain())
+    decision = VerifiedDecision.of(certificate.text, client.epoch_chain(), certificate.report)
     if decision.report.entry_hash != tally.hash:  # A restore of the only voter has reused the ID.
         raise UnavailableError(problem)
     return decision
