@@ -16,12 +16,10 @@ OFFERED = [name for group in COMMANDS.values() for name, (function, _) in group.
 
 WHOLE = (
     "proposal list",
-    "proposal list --json",
     "proposal list --open",
     "proposal list --unconfirmed",
     "proposal list --search refund",
     "proposal list --agent {past.target}",  # The command filters the whole list.
-    "proposal list --format csv",
     "grants",
     "audit verify",
     "audit export -o {file}",

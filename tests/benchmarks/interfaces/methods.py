@@ -117,7 +117,13 @@ SESSION_SINGLE: dict[str, Arguments] = dict.fromkeys(
     "execute": lambda site, session: (decided(site, session),),
 }
 
-SESSION = interface(ClusterSession, Site.new_session, SESSION_WHOLE, SESSION_SINGLE, {"close": "it calls no node"})
+SESSION = interface(
+    ClusterSession,
+    Site.new_session,
+    {name: arguments for name, arguments in SESSION_WHOLE.items() if name != "render"},
+    SESSION_SINGLE,
+    {"close": "it calls no node", "render": "it only formats the result of summary"},
+)
 LIBRARY = interface(ConsensusProtocol, lambda site: site.library, SESSION_WHOLE, SESSION_SINGLE, {})
 LIBRARY.operations.append(
     Operation(

@@ -124,14 +124,14 @@ def test_replay_of_nothing_cannot_show_that_nothing_changes(cluster, replay, opt
 def test_replay_counts_archived_and_erased_proposals(
     cluster: Cluster, replay: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    list_proposals, get_proposal = Client.list_proposals, Client.get_proposal
+    list_proposals, get_proposals = Client.list_proposals, Client.get_proposals
 
-    def with_second_erased(client: Client, name: str) -> Any:
-        proposal = get_proposal(client, name)
-        return structs.replace(proposal, evidence=None) if name == "prop-0002" else proposal
+    def with_second_erased(client: Client, names: list[str]) -> Any:
+        proposals = get_proposals(client, names)
+        return [structs.replace(item, evidence=None) if item.id == "prop-0002" else item for item in proposals]
 
     monkeypatch.setattr(Client, "list_proposals", lambda client, **options: list(list_proposals(client, **options))[1:])
-    monkeypatch.setattr(Client, "get_proposal", with_second_erased)
+    monkeypatch.setattr(Client, "get_proposals", with_second_erased)
     _, document = replay(cluster.directory.with_name("voter.py"), "--since", "1d")
     assert (document["replayed"], document["not_replayed"]) == (1, {"archived": 1, "erased": 1, "bypassed": 2})
 
