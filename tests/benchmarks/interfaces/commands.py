@@ -81,6 +81,7 @@ _REASONS = {
 
 
 def prepare(line: str, site: Site) -> Callable[[], object]:
+    site.client.summary()  # The first use starts the cluster.
     words = shlex.split(site.fill_in(line))
     # The history has approved actions without a receipt, which `doctor` reports.
     return partial(site.acp, *words, codes=(0, ExitCode.CONFLICT) if line == "doctor" else (0,))
