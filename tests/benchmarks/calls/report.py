@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import platform
 import re
+import sys
+import sysconfig
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from statistics import median
@@ -49,7 +51,10 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 def machine() -> str:
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     processor = re.sub(r"\((R|TM)\)", "", model[1]) if model else platform.machine()
-    return f"{len(os.sched_getaffinity(0))} cores ({processor}) with Python {platform.python_version()}"
+    build = "with" if "--enable-optimizations" in (sysconfig.get_config_var("CONFIG_ARGS") or "") else "without"
+    origin = "conda-forge's " if "conda-forge" in sys.version else ""
+    python = f"{origin}Python {platform.python_version()}, built {build} profile-guided optimization"
+    return f"{len(os.sched_getaffinity(0))} cores ({processor}) and {python}"
 
 
 def conditions(rounds: Rounds) -> str:

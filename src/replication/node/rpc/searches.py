@@ -13,8 +13,6 @@ from replication.node.storage.proposal_search import SearchScope
 ROUND_PAUSE_SECONDS: Final = 5.0
 STEP_PAUSE_SECONDS: Final = 0.1
 """The pause after each step in the background, which keeps that work to a few percent of a processor."""
-BUSY_PAUSE_SECONDS: Final = 1.0
-"""The same pause while commands wait for a block."""
 
 
 async def find_numbers(driver: Driver, search: Search, scope: SearchScope, numbers: range, count: int) -> list[int]:
@@ -35,8 +33,9 @@ async def prepare_searches(driver: Driver) -> None:
         for is_open in True, False:
             numbers = range(max(0, end - SEARCH_SPAN), end)
             while numbers:
-                _, numbers = await _step(driver, Search(), SearchScope(is_open), numbers)
-                await asyncio.sleep(BUSY_PAUSE_SECONDS if driver.core.replica.pending_count else STEP_PAUSE_SECONDS)
+                if not driver.core.replica.pending_count:  # Decisions go first.
+                    _, numbers = await _step(driver, Search(), SearchScope(is_open), numbers)
+                await asyncio.sleep(STEP_PAUSE_SECONDS)
         await driver.wait_beyond(size)
 
 

@@ -290,17 +290,19 @@ class StoredChain:
 
         The tree of a block is kept for the next call, because a block can decide hundreds of proposals.
         """
-        height, index = self.locate(sequence)
         entry = self.entry(sequence)
+        for height, (commit, paths) in reversed(self._trees.items()):
+            index = sequence - (commit.record.header.size - len(paths))
+            if 0 <= index < len(paths) and height > self.base.height:
+                return EpochProof(commit, entry, index, len(paths), paths[index])
+        height, index = self.locate(sequence)
         if height <= self.base.height:
             kept = self.merkle_paths(height, [entry])
             return EpochProof(self._commit(height), entry, index, kept.size, kept.paths[0][1])
-        if height not in self._trees:
-            commit = self._commit(height)
-            entries = map(self.entry, range(sequence - index, commit.record.header.size))
-            paths = Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries]).hex_paths()
-            remember(self._trees, height, (commit, paths), _KEPT_TREES)
-        commit, paths = self._trees[height]
+        commit = self._commit(height)
+        entries = map(self.entry, range(sequence - index, commit.record.header.size))
+        paths = Tree([leaf_hash(bytes.fromhex(entry.hash)) for entry in entries]).hex_paths()
+        remember(self._trees, height, (commit, paths), _KEPT_TREES)
         return EpochProof(commit, entry, index, len(paths), paths[index])
 
     def _commit(self, height: int) -> QuorumCertificate[Commit]:
