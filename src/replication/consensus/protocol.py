@@ -357,6 +357,11 @@ class ConsensusProtocol(VotingSession):
     def _is_chain_valid(self) -> bool:
         return self._chain.is_intact()
 
+    def _latest_votes(self) -> Iterable[dict[str, str]]:
+        voters = self.voter_ids
+        for proposal in self._proposals.values():
+            yield {voter: proposal.votes[voter].value for voter in voters if voter in proposal.votes}
+
     def _counts(self) -> dict[str, int]:
         proposals = self.list_proposals()
         statuses = Counter(proposal.status for proposal in proposals)
