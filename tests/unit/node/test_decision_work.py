@@ -74,9 +74,9 @@ def count_work(world: Any, monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 @pytest.mark.parametrize(
     ("proposer", "decisions", "expected", "max_calls"),
     [
-        pytest.param(0, 1, Work(21, 14, 46, 16, 12, 127, 230), 11_200, id="at the coordinator"),
-        pytest.param(1, 1, Work(22, 14, 46, 16, 12, 127, 233), 11_650, id="at a follower"),
-        pytest.param(1, 16, Work(22, 14, 46, 16, 12, 667, 1133), 42_000, id="sixteen in one block"),
+        pytest.param(0, 1, Work(21, 14, 46, 16, 12, 127, 230), 10_600, id="at the coordinator"),
+        pytest.param(1, 1, Work(22, 14, 46, 16, 12, 127, 233), 11_050, id="at a follower"),
+        pytest.param(1, 16, Work(22, 14, 46, 16, 12, 667, 1133), 36_000, id="sixteen in one block"),
     ],
 )
 def test_decision_does_the_expected_work(
