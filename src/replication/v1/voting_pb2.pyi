@@ -331,9 +331,9 @@ class ProposeManyResponse(_message.Message):
     RESPONSES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def responses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The encoded `ProposalInfo` for each request, in the same order. It is empty if the request failed, took more than
-        twice as long as the fastest one plus 0.1 s, or did not fit into 2 MiB. The proposal may still have been committed.
-        Send such a request again with `Propose`, which returns its result or its error.
+        """The encoded `ProposalInfo` for each request, in the same order. It is empty if the request failed, took a few blocks
+        longer than the fastest one, or did not fit into 2 MiB. The proposal may still have been committed. Send such a
+        request again with `Propose`, which returns its result or its error.
         """
 
     def __init__(
