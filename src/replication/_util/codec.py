@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import re
+from collections.abc import Callable
 from fractions import Fraction
 from hashlib import sha256
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
@@ -78,10 +79,8 @@ class TaggedStruct(CanonicalStruct, frozen=True, tag_field="type", tag="form"):
     """
 
 
-@functools.cache
-def type_tag(kind: type[Any]) -> str:
-    """Return the ``type`` tag of a `TaggedStruct` subclass."""
-    return str(kind.__struct_config__.tag)
+type_tag: Callable[[type[Any]], str] = functools.cache(lambda kind: str(kind.__struct_config__.tag))
+"""Return the ``type`` tag of a `TaggedStruct` subclass."""
 
 
 def _encode_hook(value: Any) -> Any:
