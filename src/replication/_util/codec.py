@@ -79,7 +79,7 @@ class TaggedStruct(CanonicalStruct, frozen=True, tag_field="type", tag="form"):
     """
 
 
-type_tag: Callable[[type[Any]], str] = functools.cache(lambda kind: str(kind.__struct_config__.tag))
+type_tag: Callable[..., str] = functools.cache(lambda kind: str(kind.__struct_config__.tag))
 """Return the ``type`` tag of a `TaggedStruct` subclass."""
 
 
