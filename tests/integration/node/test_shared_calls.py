@@ -3,6 +3,7 @@
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -165,12 +166,14 @@ def test_instant_response_waits_longer_for_the_others_where_blocks_are_slow():
 
 
 def test_cpu_time_of_the_requests_counts_against_the_callers_share(monkeypatch):
-    monkeypatch.setattr(quotas, "BURST_MS", 1)
     monkeypatch.setattr(shared_calls, "LINGER_SECONDS", 60)
+    costs = []
 
     async def scenario(node):
-        began = time.monotonic()
+        limiter = SimpleNamespace(reserve=lambda _name, _now, cost_ms: costs.append(cost_ms))
+        monkeypatch.setattr(node.server.interceptor._cpu_limiter, "_limiter", limiter)
         assert await node.send(*["compute"] * 64) == ["compute"] * 64
-        assert time.monotonic() - began >= 62 * (2 - quotas.FREE_SHARED_STEP_MS) / 1000 / quotas.CPU_SHARE
 
     run(scenario)
+    assert sum(costs) >= 64 * (2 - quotas.FREE_SHARED_STEP_MS)
+    assert costs.count(0) >= 64, "each request first waits for the caller's share"

@@ -696,6 +696,8 @@ class AsyncClient:
             NotFoundError: One of the proposals does not exist.
         """
         seconds, node = self._seconds(options.get("timeout_seconds")), options.get("node")
+        if isinstance(proposal_ids, str | bytes) or not isinstance(proposal_ids, Iterable):
+            raise UsageError(f"proposal_ids must be a list, such as ['prop-0001'], not {proposal_ids!r:.80}.")
         requests = [_checked(GetProposalRequest(name)) for name in proposal_ids]
         series = ReadSeries()
         proposals: list[ProposalInfo] = []

@@ -106,10 +106,12 @@ async def first_accepted(
                     continue
                 await asyncio.wait(turns, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
                 for task in [task for task in turns if task.done()]:
-                    del turns[task]
+                    turn = turns.pop(task)
                     try:
                         return task.result()
                     except (ResponseError, VerificationError, DeadlineExceededError, *_UNREACHABLE) as error:
+                        if not turn.voter and (turns or failures or refusals):
+                            continue  # Another attempt took the last voter before this one began.
                         failures.append(error)
                     except RemoteError as error:
                         if node is not None or await is_proven(error):

@@ -869,6 +869,8 @@ def _attempt_schedule(
 
 def _combine_failures(failures: list[RemoteError]) -> RemoteError:
     """Combine the errors from all unavailable nodes into one error."""
+    if not failures:
+        return UnavailableError("No node is left to try. Check acp status.")
     if len(set(map(str, failures))) == 1 or all(isinstance(failure, TlsHandshakeError) for failure in failures):
         return failures[0]
     return UnavailableError(f"No node is available: {' '.join(map(str, failures))}")

@@ -209,6 +209,29 @@ def test_client_hedges_reads_but_not_writes_to_a_named_node(
     assert called_nodes(fake, "Propose") == ["node-1"]
 
 
+def test_attempt_that_finds_every_voter_taken_leaves_the_others_running(fake, client, monkeypatch):
+    reply = Transport.reply
+
+    async def recovering(*arguments):
+        try:
+            return await reply(*arguments)
+        except UnavailableError:
+            fake.state.hanging.clear()
+            raise
+
+    monkeypatch.setattr(transport, "HEDGE_SECONDS", 0.05)
+    monkeypatch.setattr(Transport, "has_untried", lambda *_: True)  # As if the last voter was taken a moment later.
+    monkeypatch.setattr(Transport, "reply", recovering)
+    fake.state.hanging |= {"node-1", "node-2", "node-3", "node-4"}
+    assert client.propose("escalate", timeout_seconds=60).action == "escalate"
+
+
+@pytest.mark.parametrize("names", ["prop-0001", "", b"prop-0001", None])
+def test_get_proposals_needs_a_list(client, names):
+    with pytest.raises(UsageError, match="must be a list"):
+        client.get_proposals(names)
+
+
 def test_read_waits_for_slow_node_when_other_nodes_return_not_found(
     fake: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
