@@ -16,6 +16,7 @@ from typing import Any, get_args
 from tests.benchmarks.interfaces.sites import Interface, NotRunError, Operation, Seconds, Site
 from tests.support import alerting
 from tests.support.enforcer import mcp_server
+from tests.support.environment import find_program
 from tests.typescript.project import PACKAGE
 
 from replication.admin.intake.alerts import AlertFormat
@@ -113,7 +114,7 @@ TOOLS = Path(os.environ.get("TYPESCRIPT_DIR") or PACKAGE.parents[1] / ".venv-typ
 
 @cache
 def compiled_client(directory: Path) -> Path:
-    if not (TOOLS.is_dir() and shutil.which("node")):
+    if not (TOOLS.is_dir() and find_program("node")):
         raise NotRunError("the packages of the TypeScript client are not installed. Run make typescript")
     source = shutil.copytree(PACKAGE, directory / "typescript", ignore=shutil.ignore_patterns("node_modules", "dist"))
     (source / "node_modules").symlink_to(TOOLS)

@@ -32,15 +32,15 @@ def run(
     Examples:
         acp node run --node-dir cluster/node-1
     """
-    if not node_dir.is_dir():
-        raise OperatorError(
-            f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
-            "join', such as cluster/node-1."
-        )
     with exiting_on_sigterm():  # The node's event loop installs its own handler.
         with loading_for_good():
             from replication.node.server import run as serve  # imported here to keep health checks fast
 
+        if not node_dir.is_dir():
+            raise OperatorError(
+                f"The node directory {node_dir} does not exist. Specify a directory created by 'acp init' or 'acp "
+                "join', such as cluster/node-1."
+            )
         raise typer.Exit(serve(node_dir))
 
 
