@@ -159,7 +159,9 @@ def compare(rows: list[Row], checkouts: list[Checkout], rounds: int) -> Iterator
             for number in range(rounds + (rounds > 1)):
                 for side in (1, 0) if number % 2 else (0, 1):
                     times[side].append(row.turn(checkouts[side]))
-            yield [row.title, ratio(*(side[-rounds:] for side in times))]
+            result = ratio(*(side[-rounds:] for side in times))
+            progress(result)
+            yield [row.title, result]
 
 
 def main() -> None:
