@@ -127,12 +127,12 @@ def callers(scenario: Scenario) -> str:
 
 
 def with_blocks(page: str, blocks: Iterable[str]) -> str:
-    """Return a page in which each block replaces the table with the same header, or the paragraph that begins alike."""
+    """Return a page in which each block replaces the table or the paragraph that begins alike."""
     paragraphs = page.rstrip("\n").split("\n\n")
     for block in blocks:
         if block.startswith(PRINTED_ONLY):
             continue
-        start = block.partition("\n")[0] if block.startswith("|") else " ".join(block.split()[:2])
+        start = block.partition(" | ")[0] + " | " if block.startswith("|") else " ".join(block.split()[:2])
         places = [index for index, paragraph in enumerate(paragraphs) if paragraph.startswith(start)]
         assert len(places) == 1, f"the page needs exactly one paragraph that begins with: {start}"
         paragraphs[places[0]] = block
